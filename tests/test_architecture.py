@@ -24,7 +24,6 @@ PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
 ORDER = (
-    "advice",
     "errors",
     "notices",
     "utils",
@@ -56,8 +55,8 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
     return Layer(reason, *(frozenset(names.split()) for names in (layers, packages, lazy_packages)))
 
 
-UTILITIES = frozenset({"advice", "errors", "notices", "utils.progress", "utils.system", "utils.units"})
-"""Small modules that are quick to import. Every layer may import them, but `crdt` only the first two."""
+UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "utils.units"})
+"""Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
 
 UTILS = "utils.config utils.coordinates utils.files utils.hardware"
 NODE = "swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
@@ -315,7 +314,7 @@ def _may_import(layer: str, module: str) -> bool:
     if module == "spikemesh.__version__":
         return True
     target = find_layer(module.removeprefix("spikemesh."))
-    utilities = {"advice", "errors"} if layer == "swarm.crdt" else UTILITIES
+    utilities = {"errors"} if layer == "swarm.crdt" else UTILITIES
     return target in {layer, *utilities, *LAYERS[layer].layers}
 
 

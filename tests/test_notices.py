@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import pickle
 import re
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh import notices
+from spikemesh.errors import CheckpointError
 from spikemesh.notices import Code, Notice
 
 
@@ -28,6 +30,12 @@ def test_quoted_text_can_neither_control_a_terminal_nor_start_a_line(name: str) 
     assert str(Notice.failure(Code.SYNC_FAILED, "sync", hostile)).isprintable()
     lines = Notice.info(Code.NODE_STARTED, [hostile, hostile]).text.split("\n")
     assert len(lines) == 2 and all(line.isprintable() for line in lines)
+
+
+def test_error_keeps_its_hint_across_processes() -> None:
+    error = CheckpointError("it exists", hint="Replace it (--force).")
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own bytes
+    assert (str(copy), copy.problem, copy.hint) == ("it exists. Replace it (--force).", error.problem, error.hint)
 
 
 def test_example_in_the_docstring() -> None:

@@ -34,36 +34,19 @@ import re
 from collections.abc import Mapping
 from os import PathLike
 
-from spikemesh.advice import Interface, Remedy, add_advice, describe_remedies
 
-
-class AdvisedError(Exception):
-    """An error whose advice can be worded for Python or for the command line.
+class SpikemeshError(Exception):
+    """Base class of all spikemesh errors. The message states what is wrong and what to do next.
 
     Attributes:
         problem: What is wrong.
-        remedies: Alternative ways to fix it.
+        hint: How to fix it, in whole sentences. It is empty if `problem` says that already, or if nothing can be done.
     """
 
-    def __init__(self, problem: str = "", *remedies: Remedy, hint: str = "") -> None:
+    def __init__(self, problem: str = "", *, hint: str = "") -> None:
+        super().__init__(join_sentences(problem, hint))
         self.problem = problem
-        self.remedies = remedies
-        self.hint = describe_remedies(remedies, Interface.COMMAND_LINE) if remedies else hint
-        super().__init__(self.word_for(Interface.PYTHON))
-
-    def word_for(self, interface: Interface) -> str:
-        """Return the message, with the remedies worded for `interface`."""
-        if self.remedies:
-            return add_advice(self.problem, self.remedies, interface)
-        return join_sentences(self.problem, self.hint)
-
-
-class InvalidOption(AdvisedError, ValueError):
-    """A `ValueError` that has remedies."""
-
-
-class SpikemeshError(AdvisedError):
-    """Base class of all spikemesh errors. The message states what is wrong and what to do next."""
+        self.hint = hint
 
 
 class InvalidData(SpikemeshError):
@@ -180,16 +163,6 @@ def join_sentences(*sentences: str) -> str:
             text += " " if text.endswith((".", "?")) else ". "
         text += sentence
     return text
-
-
-def get_problem(error: BaseException) -> str:
-    """Return the error's message without its remedies. Use this and `get_remedies` to wrap one error in another."""
-    return error.problem if isinstance(error, AdvisedError) else str(error)
-
-
-def get_remedies(error: BaseException) -> tuple[Remedy, ...]:
-    """Return the remedies of any error."""
-    return error.remedies if isinstance(error, AdvisedError) else ()
 
 
 def check_is_list(value: object, what: str) -> None:

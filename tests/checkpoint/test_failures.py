@@ -106,7 +106,7 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         {"a": {"w": two_tiles(_3=2.0, **{f"_{LAST}": 65520.0})}},
         {"dtype": "f16"},
         CheckpointError,
-        rf"overflows F16 in tensor 'w' at element {LAST}\. Choose a wider dtype \(dtype='f32'\)",
+        rf"overflows F16 in tensor 'w' at element {LAST}\. Choose a wider dtype \(--dtype f32\)",
     ),
     "overflow of the sum": (
         {"a": {"w": f32(3e38)}, "b": {"w": f32(2e38)}},
@@ -215,7 +215,7 @@ def test_existing_output_is_kept_without_force(folder: Path) -> None:
     (folder / "old.safetensors").write_bytes(b"old")
     (folder / "link.safetensors").symlink_to(folder / "nowhere")
     for name in ("old", "old.safetensors", "link.safetensors"):
-        with pytest.raises(CheckpointError, match=f"{name} already exists.*force=True"):
+        with pytest.raises(CheckpointError, match=f"{name} already exists.*--force"):
             merge([a], out=folder / name)
     assert (folder / "old" / "model.safetensors").read_bytes() == b"old"
     assert (folder / "old.safetensors").read_bytes() == b"old"

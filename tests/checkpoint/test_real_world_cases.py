@@ -86,9 +86,9 @@ def test_negative_weights_require_sum(folder: Path) -> None:
     assert verify(report.out, [a, b], base=base).differences == ()
     difference = merge([a, b, base], out=folder / "d.safetensors", method="sum", weights=[1, 1, -1])
     assert values(read_safetensors(difference.out)["w"]) == [3, 5]
-    with pytest.raises(ValueError, match="method='sum'"):
+    with pytest.raises(ValueError, match="--method sum"):
         merge([a, b], out=folder / "d.safetensors", method="mean", weights=[1, -1], force=True)
-    with pytest.raises(ValueError, match=r"egative weights require a sum.*method='sum'"):
+    with pytest.raises(ValueError, match=r"egative weights require a sum.*--method sum"):
         merge([a, b], out=folder / "d.safetensors", weights=[1, -1], force=True)
 
 
@@ -105,7 +105,7 @@ def test_differing_counters_take_the_maximum(folder: Path) -> None:
     report, result = merge_and_verify(folder, [a, b])
     assert values(result["bn.weight"]) == [2] and values(result["bn.num_batches_tracked"]) == [5]
     assert report.integer_conflicts == {"bn.num_batches_tracked": 1}
-    with pytest.raises(CheckpointError, match=r"integers='max'.*integers='first'.*take=.*exclude="):
+    with pytest.raises(CheckpointError, match=r"--integers max.*--integers first.*--take.*--exclude"):
         merge([a, b], out=folder / "out.safetensors", integers="refuse")
 
 
@@ -135,7 +135,7 @@ def test_exclude_drops_mismatched_neuron_state(folder: Path) -> None:
         a={"fc.weight": f32(1), "lif1.mem": f32(1, 2), "lif2.mem": f32(1, 2)},
         b={"fc.weight": f32(3), "lif1.mem": f32(1), "lif2.mem": f32(1)},
     )
-    with pytest.raises(CheckpointError, match=r"'lif1\.mem' is F32 \[2\] .*exclude=.*take=\['PATTERN=INPUT'\]"):
+    with pytest.raises(CheckpointError, match=r"'lif1\.mem' is F32 \[2\] .*--exclude.*--take PATTERN=INPUT"):
         merge([a, b], out=folder / "out.safetensors")
     report, result = merge_and_verify(folder, [a, b], exclude=["*.mem"])
     assert values(result["fc.weight"]) == [2] and set(result) == {"fc.weight"}
@@ -204,7 +204,7 @@ def test_dare_is_rejected_with_a_reason() -> None:
 
 def test_mixed_dtypes_require_an_output_dtype(folder: Path) -> None:
     a, b = write(folder, a={"w": bf16(0, 1, 2, 3)}, b={"w": f32(1, 2, 3, 4)})
-    with pytest.raises(CheckpointError, match=r"BF16 \[4\] in .*Set the output dtype \(dtype='f32'\)"):
+    with pytest.raises(CheckpointError, match=r"BF16 \[4\] in .*Set the output dtype \(--dtype f32\)"):
         merge([a, b], out=folder / "out.safetensors")
     _, result = merge_and_verify(folder, [a, b], dtype="f32", method="mean")
     assert result["w"] == f32(0.5, 1.5, 2.5, 3.5)
@@ -232,7 +232,7 @@ def test_fp8_with_different_scales_is_rejected(folder: Path) -> None:
             b={"p.weight": Raw("F8_E4M3", (2,), b"\x3c\x40"), scale: f32(2), "norm": f32(1)},
             c={"p.weight": Raw("F8_E4M3", (2,), b"\x40\x40"), scale: f32(1), "norm": f32(1)},
         )
-        with pytest.raises(CheckpointError, match=rf"cannot be averaged: 'p.weight' \(scaled by '{scale}'.*take="):
+        with pytest.raises(CheckpointError, match=rf"cannot be averaged: 'p.weight' \(scaled by '{scale}'.*--take"):
             merge([a, b], out=folder / "out.safetensors")
         _, result = merge_and_verify(folder, [a, b], take=["p.*=b"])
         assert result["p.weight"].data == b"\x3c\x40"
@@ -260,9 +260,7 @@ def test_identical_non_finite_values_are_kept(folder: Path, dtype: str) -> None:
 
 def test_differing_non_finite_values_are_rejected_unless_allowed(folder: Path) -> None:
     a, b = write(folder, a={"m": f32(1, INF, INF, 1, NAN)}, b={"m": f32(3, INF, -INF, -INF, 1)})
-    with pytest.raises(
-        InvalidData, match=r"a\.safetensors has NaN .* 'm' at element 2.*exclude=.*allow_non_finite=True"
-    ):
+    with pytest.raises(InvalidData, match=r"a\.safetensors has NaN .* 'm' at element 2.*--exclude.*--allow-non-finite"):
         merge([a, b], out=folder / "out.safetensors")
     report, result = merge_and_verify(folder, [a, b], allow_non_finite=True)
     actual = np.frombuffer(result["m"].data, "<f4")
@@ -294,7 +292,7 @@ def test_mixing_tied_and_untied_heads_is_rejected(folder: Path) -> None:
         b={"model.embed_tokens.weight": f32(3, 4, shape=(2, 1))},
     )
     with pytest.raises(
-        CheckpointError, match=r"'lm_head.weight' is missing from .*b\.safe.*tie_word_embeddings.*exclude="
+        CheckpointError, match=r"'lm_head.weight' is missing from .*b\.safe.*tie_word_embeddings.*--exclude"
     ):
         merge([a, b], out=folder / "out.safetensors")
     report, _ = merge_and_verify(folder, [a, b], exclude=["lm_head.weight"])
@@ -417,7 +415,7 @@ def test_meta_tensor_is_rejected() -> None:
 )
 def test_lora_factors_without_config_are_not_averaged(folder: Path, a: str, b: str) -> None:
     paths = write(folder, one={a: f32(1, 2), b: f32(3), "w": f32(1)}, two={a: f32(4, 4), b: f32(1), "w": f32(3)})
-    with pytest.raises(CheckpointError, match=r"are LoRA factors.*PEFT.*take=.*exclude="):
+    with pytest.raises(CheckpointError, match=r"are LoRA factors.*PEFT.*--take.*--exclude"):
         merge(paths, out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists()
     _, result = merge_and_verify(folder, paths, take=[f"{a}=1"])  # With one factor fixed, averaging the other is exact.

@@ -85,7 +85,7 @@ def test_join_rejects_different_settings(field: str, other: str) -> None:
     two = dataclasses.replace(one, **{field: other})
     for x, y in ((one, two), (two, one)):
         with pytest.raises(
-            CheckpointError, match=f"{field} .*{other}.* original files with the same {field}.*no_expand=True"
+            CheckpointError, match=f"{field} .*{other}.* original files with the same {field}.*--no-expand"
         ):
             x.join(y)
 
@@ -335,9 +335,9 @@ def test_base_and_mask_must_be_passed_again(three_inputs: list[Path], folder: Pa
     ab = merge([a, b], out=folder / "ab.safetensors", base=base, mask_from=mask).out
     grouped = merge([ab, c], sources=[a, b], out=folder / "grouped.safetensors", base=base, mask_from=mask)
     assert grouped.out.read_bytes() == flat.out.read_bytes()
-    with pytest.raises(CheckpointError, match=f"{flat.recipe.base[:16]}.*base="):
+    with pytest.raises(CheckpointError, match=f"{flat.recipe.base[:16]}.*--base"):
         merge([ab, c], sources=[a, b], out=None, mask_from=mask)
-    with pytest.raises(CheckpointError, match=f"{flat.recipe.mask[:16]}.*mask_from="):
+    with pytest.raises(CheckpointError, match=f"{flat.recipe.mask[:16]}.*--mask-from"):
         merge([ab, c], sources=[a, b], out=None, base=base)
     with pytest.raises(CheckpointError, match=r"one uses base .* the same base"):
         merge([ab, c], sources=[a, b], out=None, base=mask, mask_from=mask)
@@ -347,9 +347,7 @@ def test_missing_sources_are_named(three_inputs: list[Path], folder: Path) -> No
     a, b, c = three_inputs
     ab = merge([a, b], out=folder / "ab.safetensors")
     hashes = {path: content_hash for content_hash, path in ab.sources.items()}
-    with pytest.raises(
-        CheckpointError, match=rf"ab\.safetensors.*{hashes[a][:16]}.*sources=.*no_expand=True"
-    ) as caught:
+    with pytest.raises(CheckpointError, match=rf"ab\.safetensors.*{hashes[a][:16]}.*--source .*--no-expand") as caught:
         merge([ab.out, c], sources=[b], out=folder / "out.safetensors")
     assert hashes[b][:16] not in str(caught.value) and not (folder / "out.safetensors").exists()
     moved = a.rename(folder / "moved.safetensors")
@@ -376,7 +374,7 @@ def test_modified_merge_is_not_expanded(three_inputs: list[Path], folder: Path) 
     data = bytearray(original.out.read_bytes())
     data[-1] ^= 1
     original.out.write_bytes(data)
-    with pytest.raises(CheckpointError, match=r"ab\.safetensors was modified after .* from 2 files.*no_expand=True"):
+    with pytest.raises(CheckpointError, match=r"ab\.safetensors was modified after .* from 2 files.*--no-expand"):
         merge([original.out, three_inputs[2]], out=folder / "out.safetensors")
     report = merge([original.out, three_inputs[2]], out=folder / "out.safetensors", no_expand=True)
     assert len(report.sources) == 2

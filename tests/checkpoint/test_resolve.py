@@ -104,7 +104,7 @@ def test_take_from_merged_input_is_exact_or_rejected(folder: Path) -> None:
     ab = merge_and_verify(a, b, take=["q.bias=a"])
     assert read_values(merge_and_verify(ab, c, weights=[1, 3], take=["q.weight=1"]))["q.weight"] == 2
     for other, pattern in ((c, "q.*"), (a, "q.weight")):
-        with pytest.raises(CheckpointError, match="no_expand=True"):
+        with pytest.raises(CheckpointError, match="--no-expand"):
             merge_and_verify(ab, other, weights=[1, 1], take=[f"{pattern}=1"])
 
 

@@ -20,7 +20,6 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.elements import (
     Terms,
     compute_maximum,
@@ -39,6 +38,7 @@ from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Method, combine, scan
 from spikemesh.kernels.merge.combine import CombineStats
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.units import quote_path
 
 
 @dataclass
@@ -247,10 +247,8 @@ class Engine:
         raise InvalidData(
             f"{path} has NaN or infinity in tensor {tensor.name[:200]!r} at element {tile.start + offset}, and the "
             "inputs differ there.",
-            Remedy("count such values", Task.INSPECT, path=path),
-            Remedy("exclude the tensor", exclude=...),
-            Remedy("take it from one input", take=...),
-            Remedy("propagate the values", allow_non_finite=True),
+            hint=f"Count such values with `spikemesh inspect {quote_path(path)}`, exclude the tensor (--exclude), "
+            "take it from one input (--take), or propagate the values (--allow-non-finite).",
         )
 
     def _require_in_range(self, tensor: MergedTensor, tile: Tile, counts: CombineStats) -> None:
@@ -261,7 +259,7 @@ class Engine:
         raise CheckpointError(
             f"the result overflows {tensor.result.dtype.name} in tensor {tensor.name[:200]!r} at element "
             f"{element_index}.",
-            Remedy("choose a wider dtype", dtype="f32"),
+            hint="Choose a wider dtype (--dtype f32).",
         )
 
     def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
@@ -293,14 +291,12 @@ class Engine:
         if tensor.integers == "quantized":
             raise CheckpointError(
                 f"{problem} It holds quantized weights, which cannot be averaged.",
-                Remedy("merge the unquantized models and quantize the result"),
+                hint="Merge the unquantized models and quantize the result.",
             )
         raise CheckpointError(
             f"{problem} Integers cannot be averaged.",
-            Remedy("keep the maximum", integers="max"),
-            Remedy("keep one input's values", integers="first"),
-            Remedy("take the tensor from an input of your choice", take=...),
-            Remedy("exclude it", exclude=...),
+            hint="Keep the maximum (--integers max), keep one input's values (--integers first), take the tensor "
+            "from an input of your choice (--take), or exclude it (--exclude).",
         )
 
 

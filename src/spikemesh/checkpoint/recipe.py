@@ -18,8 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.advice import Remedy
-from spikemesh.errors import CheckpointError, InvalidData, InvalidOption
+from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import MAX_WEIGHT
 from spikemesh.kernels.merge.methods import METHODS
 
@@ -105,8 +104,8 @@ class MergeRecipe:
                 raise CheckpointError(
                     f"cannot combine these merges: one uses {name} {_format_value(value_a)} and the other uses "
                     f"{_format_value(value_b)}.",
-                    Remedy(f"merge the original files with the same {name}"),
-                    Remedy("treat merged inputs as plain checkpoints", no_expand=True),
+                    hint=f"Merge the original files with the same {name}, or treat merged inputs as plain "
+                    "checkpoints (--no-expand).",
                 )
         return replace(
             self,
@@ -261,9 +260,9 @@ def parse_weight(text: str | float | Fraction, *, signed: bool = False) -> Fract
     if not (abs(weight) < MAX_WEIGHT and weight.denominator <= MAX_WEIGHT):
         raise ValueError(f"expected a weight with fewer digits, got {str(text)[:50]!r}")
     if weight == 0 or (weight < 0 and not signed):
-        raise InvalidOption(
-            f"expected a weight above 0, got {str(text)[:50]!r}.",
-            Remedy("remove a checkpoint from the inputs to give it no weight"),
-            Remedy("use a sum for negative weights", method="sum"),
+        raise ValueError(
+            f"expected a weight above 0, got {str(text)[:50]!r}. "
+            "Remove a checkpoint from the inputs to give it no weight, or use a sum for negative weights "
+            "(--method sum).",
         )
     return weight

@@ -116,7 +116,7 @@ def test_config_must_be_chosen_if_no_input_has_all_layers(folder: Path) -> None:
     for path, size in ((classifier, 3), (other, 2)):
         write_safetensors(path / "model.safetensors", {"w": f32(4, size), "classifier.weight": f32(*range(size))})
         (path / "config.json").write_text(json.dumps({"id2label": {str(i): "" for i in range(size)}}))
-    with pytest.raises(CheckpointError, match="aux_from="):
+    with pytest.raises(CheckpointError, match="--aux-from"):
         merge([classifier, pretrained], out=folder / "out", keep_unmatched=True)
     merge([classifier, pretrained], out=folder / "out", keep_unmatched=True, aux_from=classifier)
     merge([classifier, pretrained], out=folder / "out.safetensors", keep_unmatched=True)
@@ -419,7 +419,7 @@ def test_head_in_only_base_or_only_inputs_is_rejected(folder: Path) -> None:
     with_head = [write_lm(folder / name, True, head=3) for name in ("base+head", "ft1+head", "ft2+head")]
     without = [write_lm(folder / name, True) for name in ("base", "ft1", "ft2")]
     for (base, *_), (_, *tuned) in ((with_head, without), (without, with_head)):
-        with pytest.raises(CheckpointError, match=r"lm_head\.weight.*tied.*exclude=.*take="):
+        with pytest.raises(CheckpointError, match=r"lm_head\.weight.*tied.*--exclude.*--take"):
             merge(tuned, base=base, out=folder / "never")
         out = merge(tuned, base=base, out=folder / "out", exclude=["lm_head.weight"], force=True).out
         assert out is not None and json.loads((out / "config.json").read_text())["tie_word_embeddings"]
@@ -503,7 +503,7 @@ def test_single_file_is_not_written_next_to_shards(folder: Path) -> None:
     out = merge([folder / "a.safetensors"], out=folder / "M", shard_bytes=4).out
     before = read_folder(out)
     for _ in range(2):
-        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix up.*force=True"):
+        with pytest.raises(CheckpointError, match=r"would be next to model.*loaders would mix up.*--force"):
             merge([folder / "a.safetensors"], out=out / "model.safetensors", force=True)
         assert read_folder(out) == before
         (out / "model.safetensors.index.json").unlink(missing_ok=True)

@@ -164,7 +164,7 @@ def test_base_with_reordered_classes_is_rejected(folder: Path) -> None:
 def test_different_settings_need_a_choice_of_config(folder: Path, one: Any, other: Any, message: str) -> None:
     a = write_model(folder / "a", {"w": floats(1)}, **one)
     b = write_model(folder / "b", {"w": floats(3)}, **other)
-    with pytest.raises(CheckpointError, match=f"{message}.*aux_from="):
+    with pytest.raises(CheckpointError, match=f"{message}.*--aux-from"):
         merge([a, b], out=folder / "out")
     with pytest.raises(CheckpointError, match=message):
         preview([a], base=b)

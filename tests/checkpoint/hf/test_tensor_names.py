@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import permutations
 from pathlib import Path
 
@@ -19,12 +20,15 @@ def make_model(value: float, prefix: str = "", *extra_names: str) -> dict:
     return dict.fromkeys([*(prefix + name for name in NAMES), *extra_names], f32(value))
 
 
-def get_remedy_options(inputs: list[Path], **options: object) -> dict[str, object]:
+def get_hinted_options(inputs: list[Path], **options: object) -> dict[str, list[str]]:
     """Check that the merge is refused in every order, and return the options that the last error recommends."""
     for order in permutations(inputs):
         with pytest.raises(CheckpointError) as caught:
             merge(order, out=None, **options)  # type: ignore[arg-type]
-    return {name: value for remedy in caught.value.remedies for name, value in remedy.options.items()}
+    recommended: dict[str, list[str]] = {}
+    for name, value in re.findall(r"--([a-z-]+) ?([^ )]*)", caught.value.hint):
+        recommended.setdefault(name.replace("-", "_"), []).append(value)
+    return recommended
 
 
 @pytest.mark.parametrize(
@@ -33,7 +37,7 @@ def get_remedy_options(inputs: list[Path], **options: object) -> dict[str, objec
 )
 def test_different_prefixes_are_refused_with_the_option_that_helps(folder: Path, prefixes: tuple[str, str]) -> None:
     paths = write(folder, a=make_model(1, prefixes[0]), b=make_model(3, prefixes[1]))
-    options = get_remedy_options(paths)
+    options = get_hinted_options(paths)
     assert options == {"strip_prefix": sorted(filter(None, prefixes))}
     report, result = merge_and_verify(folder, paths, **options)
     assert result == make_model(2)
@@ -42,7 +46,7 @@ def test_different_prefixes_are_refused_with_the_option_that_helps(folder: Path,
 
 def test_suggestion_includes_the_prefixes_that_are_stripped_already(folder: Path) -> None:
     paths = write(folder, a=make_model(1), b=make_model(2, "x."), c=make_model(3, "y."))
-    assert get_remedy_options(paths, strip_prefix=["y."]) == {"strip_prefix": ["x.", "y."]}
+    assert get_hinted_options(paths, strip_prefix=["y."]) == {"strip_prefix": ["x.", "y."]}
 
 
 @pytest.mark.parametrize(
@@ -56,7 +60,7 @@ def test_suggestion_includes_the_prefixes_that_are_stripped_already(folder: Path
 )
 def test_names_that_differ_in_a_few_tensors_are_refused_and_shown(folder: Path, ours: str, theirs: str) -> None:
     paths = write(folder, a=make_model(1, "", ours), b=make_model(3, "", theirs))
-    assert get_remedy_options(paths).keys() == {"exclude", "keep_unmatched"}
+    assert get_hinted_options(paths).keys() == {"exclude", "keep_unmatched"}
     with pytest.raises(CheckpointError) as caught:
         merge(paths[:1], base=paths[1], out=None)
     assert repr(ours) in str(caught.value) and repr(theirs) in str(caught.value)
@@ -66,14 +70,14 @@ def test_names_that_differ_in_a_few_tensors_are_refused_and_shown(folder: Path, 
 
 def test_two_pairs_of_matching_inputs_are_refused(folder: Path) -> None:
     paths = write(folder, a=make_model(1), b=make_model(2), c=make_model(3, "module."), d=make_model(4, "module."))
-    assert get_remedy_options(paths) == {"strip_prefix": ["module."]}
+    assert get_hinted_options(paths) == {"strip_prefix": ["module."]}
 
 
 def test_inputs_may_lack_tensors_if_one_model_has_all(folder: Path) -> None:
     whole, first, second = write(folder, whole={"v": f32(1), "w": f32(1)}, first={"v": f32(3)}, second={"w": f32(5)})
     assert merge_and_verify(folder, [first, second, whole])[1] == {"v": f32(2), "w": f32(3)}
     assert merge_and_verify(folder, [first, second], base=whole)[1] == {"v": f32(3), "w": f32(5)}
-    assert "keep_unmatched" in get_remedy_options([first, second])
+    assert "keep_unmatched" in get_hinted_options([first, second])
 
 
 def test_integer_buffers_neither_prevent_nor_justify_a_merge(folder: Path) -> None:
@@ -86,7 +90,7 @@ def test_integer_buffers_neither_prevent_nor_justify_a_merge(folder: Path) -> No
     )
     assert merge_and_verify(folder, [a, b])[1].keys() == {"w", "step", "ids"}
     assert merge_and_verify(folder, [a, d])[1].keys() == {"w", "step"}
-    assert "keep_unmatched" in get_remedy_options([a, c])
+    assert "keep_unmatched" in get_hinted_options([a, c])
 
 
 def test_prefix_that_all_inputs_share_is_kept(folder: Path) -> None:
@@ -97,7 +101,7 @@ def test_prefix_that_all_inputs_share_is_kept(folder: Path) -> None:
 def test_model_in_a_training_checkpoint_is_matched(folder: Path) -> None:
     plain = write_safetensors(folder / "plain.safetensors", make_model(1))
     nested = write_torch(folder / "nested.pt", {**to_torch_tensors(make_model(3, "net.", "optimizer.m")), "epoch": 4})
-    options = get_remedy_options([plain, nested])
+    options = get_hinted_options([plain, nested])
     report, result = merge_and_verify(folder, [plain, nested], exclude=["optimizer.*"], **options)
     assert result == make_model(2)
     assert report.ignored == {str(nested): {"epoch": "not a tensor"}}
@@ -107,7 +111,7 @@ def test_prefix_is_stripped_from_the_base_and_the_mask(folder: Path) -> None:
     base, mask, a, b = write(
         folder, base={"x.w": f32(1, 1)}, mask={"y.w_mask": f32(0, 1)}, a={"w": f32(5, 5)}, b={"w": f32(1, 1)}
     )
-    assert get_remedy_options([a, b], base=base) == {"strip_prefix": ["x."]}
+    assert get_hinted_options([a, b], base=base) == {"strip_prefix": ["x."]}
     extras = {"base": base, "mask_from": mask}
     report = merge([a, b], out=folder / "out.safetensors", strip_prefix=["x.", "y."], **extras)
     assert merge([report.out], sources=[a, b], out=None, **extras).tensors["w"].tolist() == [5, 3]

@@ -48,7 +48,7 @@ def test_backbone_merges_with_a_classifier_without_its_prefix(folder: Path) -> N
     backbone = save_random(model, folder / "backbone")
     model_class = transformers.BertForTokenClassification
     tagger = save_random(model_class(transformers.BertConfig(**BERT, num_labels=5)), folder / "tagger")
-    with pytest.raises(CheckpointError, match=r"strip_prefix=\['bert\.'\]"):
+    with pytest.raises(CheckpointError, match=r"--strip-prefix bert\."):
         merge([backbone, tagger], out=folder / "mean")
 
     report = merge([backbone, tagger], out=folder / "mean", strip_prefix=["bert."])

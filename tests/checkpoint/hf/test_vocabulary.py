@@ -86,7 +86,7 @@ def test_all_rows_may_be_taken_from_one_input(folder: Path) -> None:
 def test_output_never_gets_the_tokenizer_of_other_rows(folder: Path) -> None:
     inputs = [write_model(folder / "one", "abc", 1), write_model(folder / "other", "cba", 3)]
     take = ["model.*=other"]
-    with pytest.raises(CheckpointError, match=r"does not fit the rows.*aux_from=.*other"):
+    with pytest.raises(CheckpointError, match=r"does not fit the rows.*--aux-from.*other"):
         merge(inputs, out=folder / "out", take=take, aux_from=inputs[0])
     assert not list(folder.glob("out*"))
     merge(inputs, out=folder / "out", take=take, weights=[3, 1])

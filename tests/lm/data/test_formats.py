@@ -56,7 +56,7 @@ def test_cut_characters_and_a_stray_byte_are_tolerated(tmp_path: Path) -> None:
     [
         ("a.txt", GERMAN.encode("latin-1"), "not UTF-8; convert it with `iconv"),
         ("a.txt.gz", CHINESE.encode("gbk"), "not UTF-8; convert it with `iconv"),
-        ("a.jsonl", '{"id": "7", "messages": [{"role": "user", "content": "Hi"}]}', "such as 'messages' .column="),
+        ("a.jsonl", '{"id": "7", "messages": [{"role": "user", "content": "Hi"}]}', "such as 'messages' .--column"),
         ("a.json", '[{"input_ids": [1, 2]}]', "tokenized"),
         ("a.json", '[{"text": "cut', "not JSON"),
         ("a.csv.gz", "text\none row\n", "must be converted"),

@@ -101,7 +101,7 @@ def test_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     find_spec = importlib.util.find_spec
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "torch" else find_spec(name))
     finding = machine.check_version()
-    assert finding.state == "error" and finding.code and "--no-train" in finding.advice
+    assert finding.state == "error" and finding.code and "--no-train" in finding.hint
     assert finding.message.endswith(
         'needs torch, which is not installed. In the spikemesh source folder, run: pip install ".[train]"'
     )
@@ -134,9 +134,7 @@ def test_a_model_that_does_not_fit(
 def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
     code, findings = doctor("--folder", disk / "node", "--bind", "127.0.0.1:0")
     assert (
-        code == 5
-        and findings["disk space"]["state"] == "error"
-        and "Free some space" in findings["disk space"]["advice"]
+        code == 5 and findings["disk space"]["state"] == "error" and "Free some space" in findings["disk space"]["hint"]
     )
 
 
@@ -232,9 +230,7 @@ def test_a_port_in_use(doctor: Callable[..., Report], tmp_path: Path) -> None:
         (tmp_path / "lock").touch()
         (tmp_path / "port").write_text(str(port))
         code, findings = doctor("--folder", tmp_path, "--bind", "127.0.0.1:0")
-        assert (
-            code == 0 and findings["socket"]["state"] == "note" and "pick another port" in findings["socket"]["advice"]
-        )
+        assert code == 0 and findings["socket"]["state"] == "note" and "pick another port" in findings["socket"]["hint"]
         with folder_lock(tmp_path):
             code, findings = doctor("--folder", tmp_path, "--bind", "127.0.0.1:0")
         assert code == 0 and findings["socket"]["state"] == "ok"
@@ -253,7 +249,7 @@ def make_ticket(run_id: bytes, *addresses: str) -> str:
 def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
     new = ("--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
     code, findings = doctor(make_ticket(node.read_run_id(), "127.0.0.1:9"), *new)
-    assert code == 4 and findings["peers"]["state"] == "error" and "fresh ticket" in findings["peers"]["advice"]
+    assert code == 4 and findings["peers"]["state"] == "error" and "fresh ticket" in findings["peers"]["hint"]
     (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
     assert "only on loopback" in peer["message"]
     (peer,) = (
@@ -285,13 +281,13 @@ def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run,
     shutil.rmtree(bucket)
     code, findings = doctor(folder, "--bind", "127.0.0.1:0")
     assert code == 0 and "was not found in" in findings[f"bucket {bucket}"]["message"]
-    assert "mounted" in findings["peers"]["advice"] and "reachable" not in findings
+    assert "mounted" in findings["peers"]["hint"] and "reachable" not in findings
 
 
 def test_ticket_without_address_fails_like_join(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
     arguments = (make_ticket(bytes(32)), "--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
     code, findings = doctor(*arguments)
-    assert code == run("join", *arguments)[0] == 3 and "join TICKET --bucket" in findings["peers"]["advice"]
+    assert code == run("join", *arguments)[0] == 3 and "join TICKET --bucket" in findings["peers"]["hint"]
 
 
 @pytest.mark.long
@@ -358,4 +354,4 @@ def test_peer_with_other_protocol_version(node: RunFolder) -> None:
     assert findings["peers"].state == "error" and findings["peers"].code == 4
     (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
     assert "incompatible version of the spikemesh protocol" in peer.message
-    assert "Install the version" in findings["peers"].advice
+    assert "Install the version" in findings["peers"].hint

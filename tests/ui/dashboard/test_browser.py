@@ -212,7 +212,7 @@ def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text
 
         ada.kill()
         expect(summary).to_contain_text("This node stopped unexpectedly")
-        expect(page.locator("#advice code")).to_have_text(f"spikemesh join {run.path}")
+        expect(page.locator("#hint code")).to_have_text(f"spikemesh join {run.path}")
         ada.start(str(run.path), reset_status=False)
         expect(get_spans(page, "ada")).to_have_count(2)
         expect(summary).to_contain_text("training with 2 peers")

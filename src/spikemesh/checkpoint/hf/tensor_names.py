@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from fnmatch import translate
 from itertools import product
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.errors import CheckpointError
 
@@ -70,12 +69,12 @@ def make_table(checkpoint: Checkpoint, prefixes: Collection[str]) -> TensorTable
             raise CheckpointError(
                 f"{tensors[name].name[:200]!r} and {stored_name[:200]!r} in {checkpoint.path} would both be named "
                 f"{name[:200]!r}.",
-                Remedy("strip a prefix from only one of them", strip_prefix=[...]),
+                hint="Strip a prefix from only one of them (--strip-prefix).",
             )
         if name != stored_name and name in INVALID_NAMES:
             raise CheckpointError(
                 f"{stored_name[:200]!r} in {checkpoint.path} would get the invalid name {name!r}.",
-                Remedy("strip a shorter prefix", strip_prefix=[...]),
+                hint="Strip a shorter prefix (--strip-prefix).",
             )
         tensors[name] = tensor
     return TensorTable(checkpoint, tensors)

@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf import adapters
 from spikemesh.checkpoint.hf.auxiliary_files import LICENSES, MAX_ENTRIES, TRAINING_STATE, is_aux_file
 from spikemesh.checkpoint.io.filenames import (
@@ -28,6 +27,7 @@ from spikemesh.checkpoint.io.filenames import (
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
 """Suffixes of the weight files that `force` may delete."""
@@ -67,8 +67,7 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
     if shard_bytes is not None and is_single_file(out):
         raise CheckpointError(
             f"{out} is a single file, but shards need a folder.",
-            Remedy(f"remove {SUFFIX} from the name"),
-            Remedy("write no shards", shard_bytes=None),
+            hint=f"Remove {SUFFIX} from the name, or write no shards (omit --shard-size).",
         )
     with os_errors("writing", out):
         if not out.parent.is_dir():
@@ -76,9 +75,7 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
         if not os.access(out.parent, os.W_OK | os.X_OK):
             raise CheckpointError(f"{out.parent} is not writable. Choose another output path.")
         if path_exists(out) and not force:
-            raise CheckpointError(
-                f"{out} already exists.", Remedy("choose another name"), Remedy("replace it", force=True)
-            )
+            raise CheckpointError(f"{out} already exists.", hint="Choose another name, or replace it (--force).")
         if is_single_file(out):
             _require_no_conflicts(out)
     check_replaceable(out, None)
@@ -202,9 +199,8 @@ def _require_no_conflicts(out: Path) -> None:
         raise CheckpointError(
             f"{out} would be next to {' and '.join(conflicts)} from another checkpoint of the same name, and loaders "
             "would mix up the two checkpoints.",
-            Remedy("delete the other checkpoint"),
-            Remedy("choose another name"),
-            Remedy("replace the whole folder", out=str(out.parent), force=True),
+            hint="Delete the other checkpoint, choose another name, or replace the whole folder "
+            f"(--out {quote_path(out.parent)} --force).",
         )
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.checkpoint.io.filenames import (
     SHARD,
     SHARD_NUMBER,
@@ -26,6 +25,7 @@ from spikemesh.checkpoint.io.torch_file import open_legacy_torch, open_torch
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import is_repo_id, resolve_model_path
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import quote_path
 
 MAX_INDEX_BYTES = 64 << 20
 PREFERRED_NAMES, FALLBACK_NAMES = list_single_file_names(STEMS[:2]), list_single_file_names(STEMS[2:])
@@ -110,8 +110,8 @@ def _open_file(path: Path) -> Checkpoint:
     if not head:
         raise InvalidData(f"{path} is empty (0 bytes). Download or copy it again.")
     if head.startswith(ZIP_MAGIC) and head[ZIP_HEADER_BYTES:].startswith(RESTORE_POINT_MEMBER):
-        remedy = Remedy("export it first", Task.EXPORT_ATTACHED, path=path)
-        raise InvalidData(f"{path} is a run's restore point, and not a checkpoint.", remedy)
+        hint = f"Export it first with `spikemesh export {quote_path(path)} -o model.safetensors`."
+        raise InvalidData(f"{path} is a run's restore point, and not a checkpoint.", hint=hint)
     if head.startswith(ZIP_MAGIC):
         return open_torch(path)
     if head.startswith(LEGACY_MAGIC):
@@ -153,7 +153,7 @@ def _open_folder(folder: Path) -> Checkpoint:
     if "genesis.msgpack" in names:
         raise CheckpointError(
             f"{folder} is a node's folder, not a checkpoint.",
-            Remedy("first save its current model", Task.EXPORT, path=folder),
+            hint=f"First save its current model with `spikemesh export {quote_path(folder)} -o model.safetensors`.",
         )
     single = next((folder / name for name in PREFERRED_NAMES if name in names), None)
     indexes = sorted(filter(is_index, names), key=rank_index)

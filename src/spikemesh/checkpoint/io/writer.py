@@ -24,7 +24,6 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.destination import check_replaceable, is_single_file, path_exists
 from spikemesh.checkpoint.io.filenames import DEFAULT_STEM, make_file_names, make_index_name
@@ -214,8 +213,7 @@ class CheckpointWriter:
             if is_replacing and not self._force:
                 raise CheckpointError(
                     f"{self.out} was created during the merge.",
-                    Remedy("choose another name"),
-                    Remedy("replace it", force=True),
+                    hint="Choose another name, or replace it (--force).",
                 )
             check_replaceable(self.out, self._new_names)
             durable = self._direct or is_replacing

@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
 from spikemesh.checkpoint.hf.model_config import read_config
 from spikemesh.checkpoint.hf.tensor_names import TensorTable
@@ -21,6 +20,7 @@ from spikemesh.checkpoint.plan.sources import PreparedMerge
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.hub import resolve_model_path
+from spikemesh.utils.units import quote_path
 
 
 def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path | None) -> AuxFolder | None:
@@ -45,11 +45,11 @@ def _scan_named_folder(aux_from: str | Path) -> AuxFolder:
     folder = resolve_model_path(Path(aux_from))
     if not folder.is_dir():
         raise CheckpointError(
-            f"{folder} is not a folder.", Remedy("pass the folder with the config and tokenizer", aux_from=...)
+            f"{folder} is not a folder.", hint="Pass the folder with the config and tokenizer (--aux-from)."
         )
     chosen = scan_folder(folder)
     if not chosen.files:
-        raise CheckpointError(f"{folder} has no config files to copy.", Remedy("pass a model folder", aux_from=...))
+        raise CheckpointError(f"{folder} has no config files to copy.", hint="Pass a model folder (--aux-from).")
     return chosen
 
 
@@ -92,8 +92,8 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
         raise CheckpointError(
             f"no model folder has all tensors of the output, so a config such as that of {best.folder} may make "
             "loaders drop some of them.",
-            Remedy("choose the config of the result", aux_from="FOLDER"),
-            Remedy("exclude the extra tensors", exclude=["PATTERN"]),
+            hint="Choose the config of the result (--aux-from FOLDER), or exclude the extra tensors "
+            "(--exclude PATTERN).",
         )
     return best
 
@@ -110,8 +110,8 @@ def _require_matching_labels(prepared: PreparedMerge, chosen: AuxFolder) -> None
     inputs = [(source.checkpoint.path, read_labels(source.checkpoint)) for source in prepared.sources]
     for tensor in prepared.plan.tensors:
         operands = [inputs[index] for index, _ in tensor.sources if index != BASE_INDEX]
-        remedy = Remedy("copy the config from the model that supplies the classifier", aux_from="FOLDER")
-        require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], remedy)
+        hint = "Copy the config from the model that supplies the classifier (--aux-from FOLDER)."
+        require_same_labels(tensor.result, [*operands, (chosen.folder, labels)], hint)
 
 
 def _require_matching_tokenizer(plan: Plan, chosen: AuxFolder) -> None:
@@ -125,5 +125,5 @@ def _require_matching_tokenizer(plan: Plan, chosen: AuxFolder) -> None:
         raise CheckpointError(
             f"the tokenizer of {chosen.folder} does not fit the rows of {tensor.name[:200]!r}: "
             f"{expected.describe_difference(actual)}.",
-            Remedy("copy the one that fits", aux_from=str(expected.path.parent)),
+            hint=f"Copy the one that fits (--aux-from {quote_path(expected.path.parent)}).",
         )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Sequence, Set
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.adapters import ADAPTER_ADVICE, LORA_FACTOR
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.quantization import find_scales
@@ -19,6 +18,7 @@ from spikemesh.checkpoint.plan.options import ResolvedOptions
 from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
+from spikemesh.utils.units import quote_path
 
 MAX_SCALE_BYTES = 64 << 20
 OTHER_FORMS = re.compile(
@@ -107,11 +107,12 @@ def _make_names_error(
     if any(map(LORA_FACTOR.fullmatch, [*names, *other_names])):
         return CheckpointError(f"{problem} Some of these are the factors of a LoRA adapter. {ADAPTER_ADVICE}")
     if suggested := suggest_prefixes(table.checkpoint.tensors, other.checkpoint.tensors, prefixes):
-        return CheckpointError(problem, Remedy("remove the prefix to make them match", strip_prefix=suggested))
+        flags = " ".join(f"--strip-prefix {quote_path(prefix)}" for prefix in suggested)
+        return CheckpointError(problem, hint=f"Remove the prefix to make them match ({flags}).")
     return CheckpointError(
         f"{problem} If these are the same parameters, rename them in one of the models.",
-        Remedy("otherwise, leave out those of one model", exclude=["PATTERN"]),
-        Remedy("keep all of them unmerged", keep_unmatched=True),
+        hint="Otherwise, leave out those of one model (--exclude PATTERN), or keep all of them unmerged "
+        "(--keep-unmatched).",
     )
 
 
@@ -190,8 +191,8 @@ def _reject_lora_factors(plan: Plan) -> None:
             raise CheckpointError(
                 f"{first[:200]!r} and {tensor.name[:200]!r} are LoRA factors, and averaging LoRA factors does not "
                 f"average the adapters. {ADAPTER_ADVICE}",
-                Remedy("otherwise, take these tensors from one input", take=["PATTERN=INPUT"]),
-                Remedy("exclude them", exclude=["PATTERN"]),
+                hint="Otherwise, take these tensors from one input (--take PATTERN=INPUT), or exclude them "
+                "(--exclude PATTERN).",
             )
 
 
@@ -210,9 +211,8 @@ def _require_equal_scales(plan: Plan) -> None:
         raise CheckpointError(
             "these FP8 tensors have different scales in different inputs, so they cannot be averaged: "
             f"{', '.join(differing[:MAX_LISTED])}{more}.",
-            Remedy("merge the unquantized models"),
-            Remedy("take these tensors from one input", take=["PATTERN=INPUT"]),
-            Remedy("exclude them", exclude=["PATTERN"]),
+            hint="Merge the unquantized models, take these tensors from one input (--take PATTERN=INPUT), or "
+            "exclude them (--exclude PATTERN).",
         )
 
 
@@ -268,9 +268,9 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
                 raise CheckpointError(
                     f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
                     f"{embedding[:200]!r} (tie_word_embeddings), but other models have a separate head.",
-                    Remedy("exclude the head to get a tied model", exclude=[tensor.name[:200]]),
-                    Remedy("take it from one model", take=[f"{tensor.name[:200]}={source}"]),
-                    Remedy("untie the tied model"),
+                    hint=f"Exclude the head to get a tied model (--exclude {quote_path(tensor.name[:200])}), take it "
+                    f"from one model (--take {quote_path(f'{tensor.name[:200]}={source}')}), or untie the tied "
+                    "model.",
                 )
 
 

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, zip_longest
 from pathlib import Path
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
 from spikemesh.errors import CheckpointError
+from spikemesh.utils.units import quote_path
 
 NOT_A_CLASSIFIER = "token_type_embeddings.weight"
 """The end of the name of a tensor that has two rows in most BERT models, whatever their labels are."""
@@ -55,7 +55,7 @@ def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
     return tensor.shape[0] - len(labels) in (0, 1) or tensor.shape[1:] == (len(labels),)
 
 
-def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], remedy: Remedy) -> None:
+def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], hint: str) -> None:
     """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
     labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
@@ -65,11 +65,8 @@ def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequenc
                 raise CheckpointError(
                     f"row {row} of {tensor.name[:200]!r} is the class {label[:50]!r} in {path}, but {other[:50]!r} in "
                     f"{other_path} (id2label in config.json).",
-                    remedy,
-                    Remedy(
-                        "edit id2label to match if the classes differ only in name, or if this tensor is not a "
-                        "classifier but has the size of one"
-                    ),
+                    hint=f"{hint} If the classes differ only in name, or if this tensor is not a classifier but has "
+                    "the size of one, edit id2label to match.",
                 )
 
 
@@ -84,8 +81,8 @@ def check_labels(plan: Plan) -> None:
         # Fine-tuning often reuses the base's classifier for new classes, so only a reordering counts for the base.
         if tensor.base is not None and any(sorted(labels) == sorted(models[BASE_INDEX][1]) for _, labels in operands):
             operands.append(models[BASE_INDEX])
-        remedy = Remedy("take the classifier from one input", take=[f"{pattern}=INPUT"])
-        require_same_labels(tensor.result, operands, remedy)
+        hint = f"Take the classifier from one input (--take {quote_path(f'{pattern}=INPUT')})."
+        require_same_labels(tensor.result, operands, hint)
 
 
 def check_vocabularies(plan: Plan) -> None:
@@ -146,12 +143,8 @@ def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointErr
     return CheckpointError(
         f"the models have different vocabularies, so the rows of {tensor.name[:200]!r} stand for different tokens: "
         f"{difference}.",
-        Remedy("use mergekit, which matches rows by token"),
-        Remedy(
-            "take the embedding, the output head and the tokenizer from one input",
-            take=["PATTERN=INPUT"],
-            aux_from="FOLDER",
-        ),
+        hint="Use mergekit, which matches rows by token, or take the embedding, the output head and the tokenizer "
+        "from one input (--take PATTERN=INPUT --aux-from FOLDER).",
     )
 
 
@@ -167,8 +160,8 @@ def check_settings(plan: Plan) -> None:
                 raise CheckpointError(
                     f"{key[:200]} is {expected!r:.50} in the config of {first.path}, but {value!r:.50} in that of "
                     f"{model.path}, so the same weights compute different things.",
-                    Remedy("merge models with the same settings"),
-                    Remedy("choose the config of the result to merge these anyway", aux_from="FOLDER"),
+                    hint="Merge models with the same settings, or choose the config of the result to merge these "
+                    "anyway (--aux-from FOLDER).",
                 )
 
 

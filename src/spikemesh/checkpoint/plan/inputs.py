@@ -15,7 +15,6 @@ from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.context import JobContext
 from spikemesh.checkpoint.conversion import Conversion, Converter
 from spikemesh.checkpoint.hf.adapters import reject_adapter
@@ -45,15 +44,15 @@ from spikemesh.checkpoint.plan.sources import (
 from spikemesh.checkpoint.plan.tensors import MAX_LISTED, Plan, plan_merge
 from spikemesh.checkpoint.plan.weights import fit_weights
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, TASK_ARITHMETIC, MergeRecipe, Source, read_recipe
-from spikemesh.errors import CheckpointError, InvalidOption
+from spikemesh.errors import CheckpointError
 from spikemesh.kernels.merge.methods import METHODS, UNWEIGHTED_METHODS
 
 Input = Path | Checkpoint
 """A path, or a state dict that is already wrapped as a checkpoint."""
 SHOWN_HASH_DIGITS = 16
 PASS_EXTRA = {
-    "base": Remedy("pass the base of that merge", base=...),
-    "mask": Remedy("pass the mask of that merge", mask_from=...),
+    "base": "Pass the base of that merge (--base).",
+    "mask": "Pass the mask of that merge (--mask-from).",
 }
 """How to pass the *extras*, the optional files that a merge reads besides its inputs."""
 
@@ -80,21 +79,18 @@ def prepare_merge(
     if originals and not input_recipes:
         raise CheckpointError(
             f"{originals[0].path} was passed as a source, but no input is replaced by its sources.",
-            Remedy("pass it as an input instead"),
+            hint="Pass it as an input instead.",
         )
     extras = _open_extras(context, base, mask, input_recipes)
     has_base = extras["base"] is not None
     if options.method == TASK_ARITHMETIC and not has_base:
-        raise InvalidOption(
-            "task-arithmetic needs a base model.",
-            Remedy("pass one", base=...),
-            Remedy("add up the inputs", method="sum"),
+        raise ValueError(
+            "task-arithmetic needs a base model. Pass one (--base), or add up the inputs (--method sum).",
         )
     new_recipe = resolve_recipe(options, input_recipes)
     if weights is not None and new_recipe.method != "sum" and any(weight < 0 for weight in weights):
-        raise InvalidOption(
-            "negative weights require a sum, but this method computes an average.",
-            Remedy("add up the inputs", method="sum"),
+        raise ValueError(
+            "negative weights require a sum, but this method computes an average. Add up the inputs (--method sum).",
         )
     paths = [checkpoint.path for checkpoint in opened]
     take = [parse_take(text, paths, has_base=has_base) for text in options.take]
@@ -134,7 +130,7 @@ def prepare_recorded(
             expectation = f"content hash {expected}" if expected else f"no {name}"
             raise CheckpointError(
                 f"the {name} differs from the one in the recipe: expected {expectation}.",
-                PASS_EXTRA[name] if expected else Remedy(f"pass no {name}"),
+                hint=PASS_EXTRA[name] if expected else f"Pass no {name}.",
             )
     needed = {source.content_hash for source in recipe.sources}
     files: dict[str, list[Checkpoint]] = {}
@@ -150,7 +146,7 @@ def prepare_recorded(
     if missing := needed - files.keys():
         raise CheckpointError(
             _describe_missing(missing, "the merge"),
-            Remedy("pass all original checkpoints as inputs, also those that were merged in an earlier step"),
+            hint="Pass all original checkpoints as inputs, also those that were merged in an earlier step.",
         )
     sources = _collect_sources(recipe, files)
     rules = get_recorded_rules(recipe, sources)
@@ -174,7 +170,7 @@ def _open_extras(
         if item is None and needed is not None:
             raise CheckpointError(
                 f"the earlier merge used a {name} (content hash {needed[:SHOWN_HASH_DIGITS]}), which is needed again.",
-                PASS_EXTRA[name],
+                hint=PASS_EXTRA[name],
             )
         extras[name] = None if item is None else _open(context, item)
     return extras
@@ -259,8 +255,8 @@ def _expand_merged_inputs(
         if recipe is not None and (missing := {source.content_hash for source in recipe.sources} - files.keys()):
             raise CheckpointError(
                 _describe_missing(missing, str(checkpoint.path)),
-                Remedy("pass the path of each one", sources=["PATH"]),
-                Remedy("treat merged inputs as plain checkpoints", no_expand=True),
+                hint="Pass the path of each one (--source PATH), or treat merged inputs as plain checkpoints "
+                "(--no-expand).",
             )
 
     # Step 3: note which inputs hold each source, because take rules and reports refer to inputs.
@@ -278,7 +274,7 @@ def _require_unchanged(context: JobContext, checkpoint: Checkpoint, recipe: Merg
         raise CheckpointError(
             f"{checkpoint.path} was modified after it was merged from {len(recipe.sources)} files, so those files "
             "cannot replace it in this merge.",
-            Remedy("treat it as a plain checkpoint", no_expand=True),
+            hint="Treat it as a plain checkpoint (--no-expand).",
         )
 
 

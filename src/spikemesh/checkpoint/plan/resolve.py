@@ -12,7 +12,6 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import Any
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.tensor_names import compile_patterns
 from spikemesh.checkpoint.plan.options import MergeOptions, ResolvedOptions, TakeOption, TakeRules
 from spikemesh.checkpoint.plan.sources import PreparedMerge, SourceCheckpoint
@@ -160,6 +159,5 @@ def require_reproducible_take(
         raise CheckpointError(
             f"input {position + 1} is a merged file, and merging its sources again would not reproduce its values "
             f"for {rule.pattern[:200]!r}.",
-            Remedy("take these tensors from one of its sources"),
-            Remedy("use the input's own tensors", no_expand=True),
+            hint="Take these tensors from one of its sources, or use the input's own tensors (--no-expand).",
         )

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.loader import describe_single_shards
 from spikemesh.checkpoint.io.source import Checkpoint, TensorView
@@ -129,8 +128,8 @@ def require_same_weight(first: SourceCheckpoint, second: SourceCheckpoint) -> No
         raise CheckpointError(
             f"{subject}, directly or within a merged input, with conflicting weights {first.weight} and "
             f"{second.weight}.",
-            Remedy("pass a weight for every input to add these weights up"),
-            Remedy("treat merged inputs as plain checkpoints", no_expand=True),
+            hint="Pass a weight for every input to add these weights up, or treat merged inputs as plain "
+            "checkpoints (--no-expand).",
         )
 
 

@@ -16,7 +16,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 
-from spikemesh.advice import Remedy
 from spikemesh.checkpoint.hf.quantization import find_integer_scale
 from spikemesh.checkpoint.hf.tensor_names import TensorTable, compile_patterns, make_table
 from spikemesh.checkpoint.hf.tied_and_pruned import (
@@ -365,18 +364,15 @@ class _Planner:
             return
         more = f" And {len(self._conflicts) - MAX_LISTED} more." if len(self._conflicts) > MAX_LISTED else ""
         if self._has_shape_conflict:
-            remedy = Remedy(
-                "merge checkpoints of the same model (for models with different vocabularies, use mergekit)"
-            )
+            hint = "Merge checkpoints of the same model (for models with different vocabularies, use mergekit)."
         elif self._needs_dtype:
-            remedy = Remedy("set the output dtype", dtype="f32")
+            hint = "Set the output dtype (--dtype f32)."
         else:
-            remedy = Remedy("merge checkpoints of the same model")
+            hint = "Merge checkpoints of the same model."
         raise CheckpointError(
             f"incompatible tensors: {'; '.join(self._conflicts[:MAX_LISTED])}.{more}",
-            remedy,
-            Remedy("exclude these tensors", exclude=["PATTERN"]),
-            Remedy("take them from one input", take=["PATTERN=INPUT"]),
+            hint=f"{hint} You can also exclude these tensors (--exclude PATTERN), or take them from one input "
+            "(--take PATTERN=INPUT).",
         )
 
 

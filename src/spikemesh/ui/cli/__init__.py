@@ -10,7 +10,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import gc
-import logging
 import os
 import sys
 from importlib import import_module
@@ -20,11 +19,10 @@ import typer
 from typer.core import TyperGroup
 
 from spikemesh import __version__
-from spikemesh.advice import Advised, Interface
 from spikemesh.errors import first_expected_error
 from spikemesh.ui.cli.arguments import Subcommand
 from spikemesh.ui.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
-from spikemesh.ui.cli.render.text import escape_name, format_error
+from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
 
 SECTIONS = {
@@ -104,8 +102,6 @@ def _global_options(
 def main() -> None:
     """Run the command line. If an expected error occurs, print its message to stderr and exit with its exit code."""
     prepare_streams()
-    if logging.lastResort is not None:  # This handler prints the warnings, because the program configures no other.
-        logging.lastResort.addFilter(_word_for_command_line)
     atexit.register(gc.freeze)  # Skip the garbage collection at exit, which takes 0.5 s once torch is loaded.
     subcommand = _find_subcommand()
     if subcommand in NO_BLAS_SUBCOMMANDS:
@@ -120,23 +116,13 @@ def main() -> None:
         expected = first_expected_error(error) or translate_os_error(error)
         if expected is None:
             raise
-        message = format_error(expected)
+        message = str(expected)
         if message:
             # Escape control characters, because the message may quote untrusted files.
             text = "\n".join(map(escape_name, message.split("\n")))
             with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
                 print(f"spikemesh: {text}", file=sys.stderr)
         sys.exit(get_exit_code(expected))
-
-
-def _word_for_command_line(record: logging.LogRecord) -> bool:
-    """Word the remedies of the errors and events among a log record's arguments. Keep every record."""
-    if isinstance(record.args, tuple):
-        record.args = tuple(
-            argument.word_for(Interface.COMMAND_LINE) if isinstance(argument, Advised) else argument
-            for argument in record.args
-        )
-    return True
 
 
 def _find_subcommand() -> str | None:

@@ -16,7 +16,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from spikemesh.ui.cli.render.text import escape_name, format_error
+from spikemesh.ui.cli.render.text import escape_name
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
@@ -111,7 +111,7 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        raise typer.BadParameter(format_error(error), param_hint=option) from error
+        raise typer.BadParameter(str(error), param_hint=option) from error
 
 
 def _simplify(name: str, text: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Translate `OSError` and `sqlite3.Error` into `StoreError`s that name the file and suggest a remedy."""
+"""Translate `OSError` and `sqlite3.Error` into `StoreError`s that name the file and say what to do."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from spikemesh.advice import Remedy, Task
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
 from spikemesh.utils.system import NO_SPACE_ERRNOS
+from spikemesh.utils.units import quote_path
 
 PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
 BAD_PATH_ERRNOS = frozenset(
@@ -95,7 +95,9 @@ def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreErr
 
 def corruption_error(path: Path, detail: str) -> StoreCorrupt:
     """Return the error for a damaged database."""
-    return StoreCorrupt(f"{path} is damaged ({detail}).", Remedy("rebuild it", Task.START, path=path.parent))
+    return StoreCorrupt(
+        f"{path} is damaged ({detail}).", hint=f"Rebuild it with `spikemesh join {quote_path(path.parent)}`."
+    )
 
 
 def _probe(database: Path) -> OSError | None:

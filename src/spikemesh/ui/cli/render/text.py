@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.advice import Advised, Interface
 from spikemesh.utils.files.hub import shorten_cache_paths
 
 MAX_LISTED = 5
@@ -17,11 +16,6 @@ MAX_LISTED = 5
 def escape_name(name: str | Path) -> str:
     """Escape control characters and other unprintable ones, and shorten Hugging Face cache paths to model names."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
-
-
-def format_error(error: BaseException) -> str:
-    """Return the error's message, with flags and subcommands in its advice."""
-    return error.word_for(Interface.COMMAND_LINE) if isinstance(error, Advised) else str(error)
 
 
 def format_names(names: Collection[str]) -> str:

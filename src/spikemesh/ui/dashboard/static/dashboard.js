@@ -104,7 +104,7 @@ function showNode() {
   setText("identity", node.id && `run ${node.run_id} · ${formatCount(numbers.num_parameters)} trainable parameters`);
   byId("health").style.setProperty("--level", `var(--${color})`);
   setText("summary", health.text);
-  setText("advice", health.hint.replaceAll("`", ""), ...markCommands(health.hint));
+  setText("hint", health.hint.replaceAll("`", ""), ...markCommands(health.hint));
   showWarnings();
   showSealers();
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from spikemesh.errors import SpikemeshError, get_problem, require_extras
+from spikemesh.errors import SpikemeshError, require_extras
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.ui.cli.options import Device, Precision, parse_option
 from spikemesh.ui.cli.render.text import escape_name, print_json
@@ -53,7 +53,7 @@ class _Report:
         try:
             yield
         except Exception as error:  # noqa: BLE001  A GPU's libraries raise many unrelated types.
-            text = get_problem(error)
+            text = error.problem if isinstance(error, SpikemeshError) else str(error)
             if not isinstance(error, SpikemeshError):
                 frames = traceback.extract_tb(error.__traceback__)[-3:]
                 places = ", ".join(f"{Path(frame.filename).name}:{frame.lineno}" for frame in frames)
@@ -89,7 +89,7 @@ def run_benchmark(
     if as_json:
         print_json({"ok": not report.errors, **report.values})
     for error in report.errors:
-        if isinstance(error, SpikemeshError):  # It knows its remedies.
+        if isinstance(error, SpikemeshError):  # It has a hint of its own.
             raise error
     if report.errors:
         raise SpikemeshError("a part of the benchmark failed. Please report the output above.")

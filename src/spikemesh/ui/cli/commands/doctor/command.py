@@ -182,8 +182,8 @@ def _print_findings(findings: list[Finding]) -> None:
     table.add_column(overflow="fold")
     for finding in findings:
         text = escape_name(finding.message)
-        if finding.advice:
-            text += f"\n{escape_name(finding.advice)}"
+        if finding.hint:
+            text += f"\n{escape_name(finding.hint)}"
         state = Text(finding.state, style=STATE_COLORS[finding.state])
         table.add_row(state, Text(escape_name(finding.name)), Text(text))
     Console().print(table)

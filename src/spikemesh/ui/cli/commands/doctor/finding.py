@@ -7,7 +7,6 @@ from typing import Literal
 import msgspec
 
 from spikemesh.ui.cli.exit_codes import get_exit_code
-from spikemesh.ui.cli.render.text import format_error
 
 State = Literal["ok", "note", "error"]
 
@@ -19,14 +18,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         name: What was checked, such as "disk".
         state: The severity. Only "error" prevents the node from joining.
         message: What the check observed.
-        advice: How to fix the problem, if there is one.
+        hint: How to fix the problem, if there is one.
         code: For an error, the exit code with which `spikemesh join` would fail.
     """
 
     name: str
     state: State
     message: str
-    advice: str = ""
+    hint: str = ""
     code: int = 0
 
 
@@ -34,10 +33,10 @@ def ok(name: str, message: str) -> Finding:
     return Finding(name=name, state="ok", message=message)
 
 
-def note(name: str, message: str, advice: str) -> Finding:
-    return Finding(name=name, state="note", message=message, advice=advice)
+def note(name: str, message: str, hint: str) -> Finding:
+    return Finding(name=name, state="note", message=message, hint=hint)
 
 
-def problem(name: str, error: Exception, advice: str = "") -> Finding:
-    """Build an error finding. Pass `advice` if the error's own message does not suggest a fix."""
-    return Finding(name=name, state="error", message=format_error(error), advice=advice, code=get_exit_code(error))
+def problem(name: str, error: Exception, hint: str = "") -> Finding:
+    """Build an error finding. Pass `hint` if the error's own message does not suggest a fix."""
+    return Finding(name=name, state="error", message=str(error), hint=hint, code=get_exit_code(error))

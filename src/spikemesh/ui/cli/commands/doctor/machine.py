@@ -31,8 +31,8 @@ CLOCK_SLACK_S = 60.0
 def check_version() -> Finding:
     """Check that all packages needed for training are installed."""
     if packages := missing_packages("node", "train"):
-        advice = "" if missing_packages("node") else "Or use `join --no-train`, which only stores and forwards updates."
-        return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), advice)
+        hint = "" if missing_packages("node") else "Or use `join --no-train`, which only stores and forwards updates."
+        return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), hint)
     torch = importlib.metadata.version("torch")
     return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
 
@@ -86,14 +86,14 @@ def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
 
     `jumped_s` is how far the system clock moved relative to the monotonic clock while the other checks ran.
     """
-    advice = "Correct the clock. It affects logs, pauses and the rotation of restore points, but not the model."
+    hint = "Correct the clock. It affects logs, pauses and the rotation of restore points, but not the model."
     if abs(jumped_s) > 1.0:
-        return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", advice)
+        return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", hint)
     newest_s = 0.0
     for path in (Path(__file__), *folder.glob("*")):
         with contextlib.suppress(OSError):  # A running node keeps renaming its temporary files.
             newest_s = max(newest_s, path.stat().st_mtime)
     ahead_s = newest_s - now_s
     if ahead_s > CLOCK_SLACK_S:
-        return note("clock", f"the clock is {ahead_s:.0f} s behind the dates of existing files", advice)
+        return note("clock", f"the clock is {ahead_s:.0f} s behind the dates of existing files", hint)
     return ok("clock", time.strftime("%Y-%m-%d %H:%M UTC, consistent with file dates", time.gmtime(now_s)))

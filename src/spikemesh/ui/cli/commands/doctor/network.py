@@ -190,11 +190,11 @@ async def _check_relays(transport: P2PTransport, relays: Relays) -> list[Finding
     if await transport.wait_for_relay(timeout_s=RELAY_TIMEOUT_S):
         kind = ", a public relay that sees addresses and public keys but no content" if relays.is_public else ""
         return [ok("relay", f"connected to {transport.address.relay_url}{kind}")]
-    advice = (
+    hint = (
         "Check that this machine can open HTTP connections there, or choose another with `spikemesh join --relay`. "
         "No relay is needed if a peer or bucket is reachable without one."
     )
-    return [note("relay", f"could not connect to {relays} within {RELAY_TIMEOUT_S:g} s", advice)]
+    return [note("relay", f"could not connect to {relays} within {RELAY_TIMEOUT_S:g} s", hint)]
 
 
 async def _check_contacts(transport: Transport, contacts: Contacts, relays: Relays) -> list[Finding]:
@@ -282,18 +282,18 @@ def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Fin
 
     if not results and not contacts.has_run:
         error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
-        advice = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
-        return [problem("peers", error, advice)]
+        hint = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
+        return [problem("peers", error, hint)]
     if not results:
         return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
     if num_reached:
         return [*findings, ok("peers", f"{num_reached} of {len(results)} reachable")]
-    advice = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
+    hint = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
     if not contacts.peers:
-        advice = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
+        hint = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
     if any(result.has_other_protocol for result in results):
-        advice = "Install the version of spikemesh that the run uses."
+        hint = "Install the version of spikemesh that the run uses."
     summary = f"none of {len(results)} known peers and buckets is reachable"
     if contacts.has_run:
-        return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", advice)]
-    return [*findings, problem("peers", PeerUnreachable(summary), advice)]
+        return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", hint)]
+    return [*findings, problem("peers", PeerUnreachable(summary), hint)]

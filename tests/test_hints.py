@@ -1,0 +1,90 @@
+"""The commands, flags, extras and files that hints and other messages name exist."""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.test_docs_examples import ROOT, get_flags
+
+PACKAGE = ROOT / "src" / "spikemesh"
+COMMANDS = PACKAGE / "ui" / "cli" / "commands"
+EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
+NAME = r"((?:admin )?[a-z]+)\b"
+COMMAND = re.compile(rf"`(spikemesh )?{NAME}([^`]*)`|(?:: |^ {{6,}}|(?<=X\n))(spikemesh ){NAME}(.*)", re.MULTILINE)
+"""A command in backticks, after a colon, or on a line of its own. In backticks, the program's name is optional."""
+OTHER_PROGRAMS = re.compile(r"(systemctl|journalctl|torchrun) .*|var\(--|--[\w-]+: |--series-")
+"""Text with flags that are not ours, including CSS variables."""
+
+
+def iter_strings(node: ast.AST) -> Iterator[str]:
+    """Yield every string literal under `node`. The fields of an f-string become X."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(str(part.value) if isinstance(part, ast.Constant) else "X" for part in node.values)
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield node.value
+    else:
+        for child in ast.iter_child_nodes(node):
+            yield from iter_strings(child)
+
+
+def find_bad_names(source: str, subcommand: str) -> Iterator[str]:
+    """Yield each name in `source` that does not exist. If it implements a subcommand, lone flags must belong to it."""
+    flags = get_flags()
+    own_flags = flags[subcommand] if subcommand else set().union(*flags.values())
+    for text in iter_strings(ast.parse(source)):
+        for match in COMMAND.finditer(text):
+            program, name, arguments = match.groups()[:3] if match[2] else match.groups()[3:]
+            if name in flags:
+                yield from (f"{name} {flag}" for flag in FLAG.findall(arguments) if flag not in flags[name])
+                text = text.replace(match[0], "")
+            elif program:
+                yield f"spikemesh {name}"
+        yield from (flag for flag in FLAG.findall(OTHER_PROGRAMS.sub("", text)) if flag not in own_flags)
+        yield from (
+            path for path in re.findall(r"\b(?:docs|examples)/[\w/-]+\.\w+", text) if not (ROOT / path).exists()
+        )
+        yield from re.findall(r"""pip install ["']?spikemesh""", text)  # The package is not on PyPI.
+    extras = re.findall(r"(?:require_extras|missing_packages)\(((?:\"\w+\"(?:, )?)+)|\"\.\[([\w,]+)\]\"", source)
+    yield from (f"[{extra}]" for extra in re.findall(r"\w+", str(extras)) if extra not in EXTRAS)
+
+
+def get_subcommand(path: Path) -> str:
+    """Return the subcommand that the module at `path` implements, or "" if there is none."""
+    if path.is_relative_to(PACKAGE / "checkpoint"):
+        return "merge"
+    if not path.is_relative_to(COMMANDS) or path.stem == "__init__":
+        return ""
+    parts = path.relative_to(COMMANDS).with_suffix("").parts
+    return " ".join(parts) if parts[0] == "admin" else parts[0]
+
+
+def test_recommended_names_exist() -> None:
+    problems = {}
+    for path in PACKAGE.rglob("*.py"):
+        if found := sorted(set(find_bad_names(path.read_text(), get_subcommand(path)))):
+            problems[str(path.relative_to(PACKAGE))] = found
+    assert problems == {}
+
+
+@pytest.mark.parametrize(
+    ("source", "problem"),
+    [
+        ('f"Run `spikemesh settings {folder}`."', "spikemesh settings"),
+        ('f"start it with: spikemesh admin sync {folder} " "--bucket URL"', "admin sync --bucket"),
+        ('"Run `spikemesh ban`."', "spikemesh ban"),
+        ('"See `export --data-shard`."', "export --data-shard"),
+        ('"Pass --bucket."', "--bucket"),
+        ('"See docs/how-to/nothing.md."', "docs/how-to/nothing.md"),
+        ('"pip install spikemesh[s3]"', "pip install spikemesh"),
+        ('require_extras("node", "torch", what="this")', "[torch]"),
+    ],
+)
+def test_bad_name_is_found(source: str, problem: str) -> None:
+    assert [*find_bad_names(source, "status")] == [problem]
