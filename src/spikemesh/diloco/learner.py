@@ -167,7 +167,8 @@ class Learner:
 
     def measure_loss(self, theta: Vector) -> float | None:
         """Return the held-out loss of the weights `theta` [A], or None without held-out data."""
-        if not self.can_evaluate:
+        # Lending a model that still has borrowed weights would end with those, and they would then count as its own.
+        if not self.can_evaluate or not self.is_intact:
             return None
         lend_model = self.outer.use_weights if self.mirror is None else self.mirror.lend
         self.has_evaluation_failed = True

@@ -6,6 +6,7 @@ Importing this module does not import torch.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
@@ -170,6 +171,9 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     from spikemesh.lm.train import TrainConfig
     from spikemesh.lm.train.agreement import check_device
 
+    # A node that restarts with a new key has had a trainer before. That trainer and its learner refer to each other, so
+    # only the garbage collector frees their weights.
+    gc.collect()
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()

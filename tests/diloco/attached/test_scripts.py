@@ -7,16 +7,21 @@ import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 from torch import nn
 
 import spikemesh
-from spikemesh.errors import StoreBusy
+from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.outer import OuterOptimizer
+from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.errors import DataError, DuplicateKey, StoreBusy
 from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, get_relative_error, make_model
 
@@ -186,6 +191,42 @@ def test_borrowed_weights_are_never_published(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(KeyboardInterrupt), loop.attach(tmp_path, evaluate=loop.compute_loss):
         loop.train(4)
     assert not spikemesh.open(tmp_path).log()
+
+
+def test_later_evaluation_does_not_make_borrowed_weights_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As above, but the loop goes on, as when a cell runs again. The next evaluation would end normally."""
+    loop = Loop()
+    with pytest.raises(DataError), loop.attach(tmp_path, evaluate=loop.compute_loss) as swarm:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(AttachedModel, "unstash", Mock(side_effect=KeyboardInterrupt))
+            loop.train(4)
+        learner = swarm._node.learner
+        with ThreadPoolExecutor(1) as thread:
+            loss = thread.submit(learner.evaluate)  # A sealer asks like this, to judge a guest's update.
+            hang.wait_until(lambda: not learner.loss_requests._requests.empty(), lambda: "no request")
+            loop.idle_until(loss.done)
+        loop.train(4)
+    assert not spikemesh.open(tmp_path).log()
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, MemoryError])
+def test_half_rebased_weights_are_not_published_under_a_new_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    """The node restarts after the first round, and the loop's thread fails while it takes the merged weights."""
+
+    def find_copy() -> None:
+        monkeypatch.setattr(OuterOptimizer, "rebase", Mock(side_effect=chain([error], repeat(None))))
+        monkeypatch.setattr(RoundManager, "check_for_copy", AsyncMock())
+        raise DuplicateKey("a copy")
+
+    monkeypatch.setattr(RoundManager, "check_for_copy", AsyncMock(side_effect=find_copy))
+    loop = Loop()
+    with pytest.raises(error), loop.attach(tmp_path):
+        loop.train(3)
+        loop.idle_until(lambda: getattr(OuterOptimizer.rebase, "called", False))
+        assert error is MemoryError, "only Ctrl-C reaches the loop"
+    assert len(spikemesh.open(tmp_path).log()) == 1
 
 
 # --- New optimizers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ import torch
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.outer.step import compute_update_weight
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InsufficientMemory, InvalidData
 from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
@@ -144,6 +145,15 @@ def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer:
             trainer.train(2, 0.1)
             finish_round(trainer, 1)
     assert write_tensors(evaluating.learner.state()) == write_tensors(other.learner.state())
+
+
+def test_device_without_room_for_an_evaluation_is_explained(
+    make_trainer: MakeTrainer, text: Bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    learner = make_trainer(held_out=text, in_background=True).learner
+    monkeypatch.setattr(torch.Tensor, "clone", Mock(side_effect=torch.OutOfMemoryError))
+    with pytest.raises(InsufficientMemory):
+        learner.measure_loss(learner.outer.merged)
 
 
 def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:

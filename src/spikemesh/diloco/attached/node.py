@@ -25,7 +25,7 @@ from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.attached.training import AttachedTraining, Service
 from spikemesh.diloco.drift_correction import DriftCorrection
 from spikemesh.diloco.hook import StepHook
-from spikemesh.errors import DataError, SpikemeshError, StoreError, TicketError
+from spikemesh.errors import DataError, StoreError, TicketError
 from spikemesh.utils.units import quote_path
 
 logger = logging.getLogger("spikemesh")
@@ -44,6 +44,8 @@ QUIET_EXIT_S = 5.0
 
 MAX_BLOCKED_AFTER_ERROR_S = 10.0
 """The longest that an error in the loop waits for permission to publish, such as a sealer's verdict."""
+
+INTERRUPTED = "the training loop was interrupted while its weights were replaced"
 
 
 class Ending(Enum):
@@ -99,14 +101,17 @@ class AttachedNode:
     def _start_hook(self, service: Service) -> None:
         """Train for the node of `service` from now on."""
         session = service.session
-        self._service = service
-        self._model.node = session.node
-        self.learner.drift_correction = DriftCorrection(session.node, self.learner.outer, session.folder.path)
         self._hook = StepHook(self.learner, service.worker, service.jobs.start)
         try:
+            self._service = service
+            self._model.node = session.node
+            self.learner.drift_correction = DriftCorrection(session.node, self.learner.outer, session.folder.path)
             self._hook.start()
-        except SpikemeshError as error:  # Like the error of a job, it stops the node and not the user's loop.
+        except Exception as error:  # noqa: BLE001 - like the error of a job, it stops the node and not the user's loop
             service.jobs.fail(error)
+        except BaseException:  # After Ctrl-C, the mirror may be half rebased, so nothing more may be published.
+            service.jobs.fail(DataError(INTERRUPTED))
+            raise
 
     @property
     def digest(self) -> str:
@@ -162,9 +167,10 @@ class AttachedNode:
         with self._keep_evaluation_error():
             self.learner.loss_requests.answer()
         latest_service = self._training.service
+        assert latest_service is not None
         if not self.learner.is_intact:
-            self._service.jobs.fail(DataError("the training loop was interrupted while its weights were replaced"))
-        elif latest_service is not None and latest_service is not self._service:  # The node has a new key.
+            latest_service.jobs.fail(DataError(INTERRUPTED))
+        elif latest_service is not self._service:  # The node has a new key.
             self._start_hook(latest_service)
         if not self._service.is_open:
             return

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
+from spikemesh.lm.train.accumulation import explain_out_of_memory
+
 
 class DeviceWeights:
     """A `MirroredModel` whose parameters are ordered as in `ParameterVector`."""
@@ -20,7 +22,8 @@ class DeviceWeights:
 
     def stash(self) -> None:
         """Copy the weights on their device. Between steps, the gradients have left exactly that much room."""
-        self._stash = {name: values.detach().clone() for name, values in self.trainable.items()}
+        with explain_out_of_memory():
+            self._stash = {name: values.detach().clone() for name, values in self.trainable.items()}
 
     def unstash(self) -> None:
         for name, values in self._stash.items():
