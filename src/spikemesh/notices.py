@@ -12,6 +12,7 @@ A notice is either an event, such as a peer that has connected, or a condition t
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Any, Literal
@@ -101,6 +102,34 @@ class Code(StrEnum):
     OWN_UPDATE_REFUSED = auto()
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
+
+    # Events of checking this machine before a node starts
+    DISK_TOO_SMALL = auto()
+    DISK_TOO_SMALL_FOR_SWARM = auto()
+    MEMORY_TOO_SMALL = auto()
+
+    # Events of `attach`: joining and leaving
+    ATTACHED = auto()
+    EARLIER_SWARM_CLOSED = auto()
+    RUN_ALREADY_STARTED = auto()
+    WAITING_FOR_WORKERS = auto()
+    TRAINING_WITHOUT_NODE = auto()
+    SOLO_ROUND_STARTED = auto()
+    WAITING_ON_EXIT = auto()
+    EXIT_TIMED_OUT = auto()
+    LAST_ROUND_UNPUBLISHED = auto()
+    FINAL_LOSS_RISEN = auto()
+
+    # Events of `attach`: the user's model and loop
+    NO_STEP_TAKEN = auto()
+    UPDATE_CLIPPED = auto()
+    LOADED_WEIGHTS_DISCARDED = auto()
+    PARAMETER_NOT_SHARED = auto()
+    TENSORS_MAY_DIFFER = auto()
+    BUFFERS_REPLACED = auto()
+    BUFFERS_HAVE_NAN = auto()
+    BUFFER_CHANGES_DISCARDED = auto()
+    SAMPLER_NOT_RESEEDED = auto()
 
     # Conditions: problems of the node
     DISK_NEARLY_FULL = auto()
@@ -197,6 +226,15 @@ class Notice(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return join_sentences(self.text, self.hint)
+
+
+def log_notice(notice: Notice) -> None:
+    """Pass a notice to the logger "spikemesh", which by default shows only warnings and errors.
+
+    A handler finds the notice itself in the attribute `notice` of the log record.
+    """
+    level = logging.getLevelNamesMapping()[notice.level.upper()]
+    logging.getLogger("spikemesh").log(level, "spikemesh: %s", notice, extra={"notice": notice})
 
 
 def _escape(text: str | Sequence[str]) -> str:

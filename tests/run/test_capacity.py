@@ -13,10 +13,12 @@ from msgspec.structs import replace
 from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_footprint
+from spikemesh.notices import Code
 from spikemesh.run.capacity import Footprint, check_join
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.units import format_bytes
+from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
 
 TINY = estimate_footprint(load_preset("tiny"))
@@ -61,8 +63,8 @@ def test_init_refuses_only_if_the_initial_weights_do_not_fit(
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 100_000)
     assert run(*command)[0] == 0
-    assert f"a worker needs about {format_bytes(WORKER_BYTES)} of disk space" in caplog.text
-    assert "of memory, but only 100 kB is available" in caplog.text
+    assert list_logged_field(caplog, Code.DISK_TOO_SMALL, "needed_bytes") == [WORKER_BYTES]
+    assert list_logged_field(caplog, Code.MEMORY_TOO_SMALL, "available_bytes") == [100_000]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +100,7 @@ def test_a_restart_counts_what_the_folder_holds(
 ) -> None:
     set_free_bytes(monkeypatch, FOLLOWER_BYTES - TINY.initial_bytes)
     check_join(founder.path, founder.read_genesis(), state_bytes=None, config=NodeConfig())
-    assert "if this run has 100 workers" in caplog.text
+    assert find_logged(caplog, Code.DISK_TOO_SMALL_FOR_SWARM)
     with pytest.raises(StoreFull):
         check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, config=NodeConfig())
 

@@ -9,7 +9,6 @@ weight follows its share of the run's steps. A worker that stays alone thus keep
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,11 +16,10 @@ from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import WEIGHT_ONE
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.node import Node
-
-logger = logging.getLogger("spikemesh")
 
 SOLO_GAIN = 1.25
 """The weight of a solo round over its share of the run's steps. A worker that ends last has been outvoted so far."""
@@ -72,10 +70,11 @@ class DriftCorrection:
             return None
         if round_steps >= usual_steps and not self._has_warned:
             self._has_warned = True
-            logger.warning(
-                "spikemesh: nobody else is training, and the workers' updates have pointed in different directions. "
-                "So as not to overwrite the others' work, this worker will publish less often and with a lower weight"
+            text = (
+                "nobody else is training, and the workers' updates have pointed in different directions. So as not to "
+                "overwrite the others' work, this worker will publish less often and with a lower weight"
             )
+            self._node.events.emit(Notice.warning(Code.SOLO_ROUND_STARTED, text))
         run_steps = own_steps + usual_steps * self._count_others(self._records)
         return SOLO_GAIN * round_steps / run_steps
 

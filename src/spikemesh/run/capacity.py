@@ -7,7 +7,6 @@ coefficients are compared with real processes by `python -m benchmarks ten_billi
 
 from __future__ import annotations
 
-import logging
 import math
 import shutil
 import sys
@@ -22,6 +21,7 @@ import numpy as np
 from msgspec import Meta
 
 from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
@@ -65,8 +65,6 @@ SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
 LARGE_SWARM = 100
 """A node warns if its disk would fill up in a run with this many workers."""
-
-logger = logging.getLogger("spikemesh")
 
 
 @dataclass(frozen=True)
@@ -165,15 +163,21 @@ def check_new_run(
     try:
         _check_disk(folder, footprint, num_rounds=num_rounds, config=config)
     except StoreFull as error:
-        logger.warning("warning: %s", error)
+        needed_bytes = footprint.estimate_folder_bytes(num_rounds, keep_gb=config.keep_gb)
+        text = f"warning: {error.problem}"
+        log_notice(Notice.warning(Code.DISK_TOO_SMALL, text, hint=error.hint, needed_bytes=needed_bytes))
     available_bytes = available_memory_bytes()
     if training_bytes > available_bytes:
-        shortage = InsufficientMemory(
-            f"training this model on a CPU needs about {format_bytes(training_bytes)} of memory, but only "
-            f"{format_bytes(available_bytes)} is available.",
-            hint="Start the node on a machine with a GPU, or join without training (--no-train).",
+        log_notice(
+            Notice.warning(
+                Code.MEMORY_TOO_SMALL,
+                f"warning: training this model on a CPU needs about {format_bytes(training_bytes)} of memory, but only "
+                f"{format_bytes(available_bytes)} is available",
+                hint="Start the node on a machine with a GPU, or join without training (--no-train).",
+                needed_bytes=training_bytes,
+                available_bytes=available_bytes,
+            )
         )
-        logger.warning("warning: %s", shortage)
 
 
 class _UpdateSettings(msgspec.Struct, frozen=True):
@@ -234,8 +238,9 @@ def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, config: 
         if footprint.state_bytes:
             raise StoreFull(problem, hint="To need less, join without training (--no-train).")
         raise StoreFull(problem)
-    subject = f"if this run has {LARGE_SWARM} workers, {node} needs"
-    logger.warning("warning: %s", _describe_shortage(subject, most_bytes, folder, usable_bytes))
+    subject = f"warning: if this run has {LARGE_SWARM} workers, {node} needs"
+    text = _describe_shortage(subject, most_bytes, folder, usable_bytes)
+    log_notice(Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=most_bytes, usable_bytes=usable_bytes))
 
 
 def _describe_shortage(subject: str, needed_bytes: int, folder: Path, usable_bytes: int) -> str:

@@ -21,11 +21,13 @@ from spikemesh.diloco.attached.arrays import has_same_bits
 from spikemesh.diloco.attached.buffers import SharedBuffers
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DuplicateKey, ModelMismatch
+from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records, read_stored_delta
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import decode_buffers
 from tests.diloco.attached.support import Loop, make_model
+from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.long
@@ -61,7 +63,8 @@ def test_friend_who_takes_no_step_gets_the_same_model(tmp_path: Path, caplog: Lo
     assert torch.equal(creator.model[1].running_var, trained.running_var), "a lone worker keeps its own values"
     with friend.attach(first.invite(), folder=tmp_path / "friend", buckets=buckets) as second:
         assert_same_state(friend.model, creator.model)
-    assert "replaced your values of table by" in caplog.text and "may differ" not in caplog.text
+    assert list_logged_field(caplog, Code.BUFFERS_REPLACED, "names") == [["table"]]
+    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER)
     assert first.digest == second.digest == second.run.statistics().digest
     assert read_merged_weights(tmp_path / "friend").digest.hex() == first.digest
     assert list_published(tmp_path / "friend") == [{"1.running_mean", "1.running_var", "1.num_batches_tracked"}] * 3
@@ -171,7 +174,7 @@ def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None: 
         actual = third.model.get_buffer(name)
         wanted = expected.get_buffer(name)
         assert (actual.dtype, actual.layout) == (wanted.dtype, wanted.layout) and has_same_bits(actual, wanted), name
-    assert "may differ" not in caplog.text and "NaN" not in caplog.text
+    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER, Code.BUFFERS_HAVE_NAN)
     code, out, _ = run("export", tmp_path / "run", "-o", tmp_path / "out.safetensors")
     assert code == 0 and "lacks b_huge," in out
     assert torch.equal(load_file(tmp_path / "out.safetensors")["b_complex64"], expected.b_complex64)
@@ -185,7 +188,7 @@ def test_buffer_can_be_resized_and_a_change_without_a_step_is_reported(tmp_path:
     with loop.attach(tmp_path / "run"):
         loop.model.get_buffer("resized").resize_(8).zero_()
         loop.model.get_buffer("recalibrated").add_(1)
-    assert "discarded your changes to recalibrated" in caplog.text
+    assert list_logged_field(caplog, Code.BUFFER_CHANGES_DISCARDED, "names") == [["recalibrated"]]
 
 
 def test_failed_attach_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,7 +225,8 @@ def test_teacher_is_exported_as_it_was_trained(
     loop = Loop(Distilled(seed=0))
     with loop.attach(tmp_path / "run"):
         loop.train(7)
-        assert ("may differ in teacher.0.bias" in caplog.text) != is_shared
+        warned = list_logged_field(caplog, Code.TENSORS_MAY_DIFFER, "names")
+        assert any("teacher.0.bias" in names for names in warned) != is_shared
     unseeded = Loop(Distilled(seed=1))
     unseeded.attach(tmp_path / "run").close()
     assert torch.equal(unseeded.weights, loop.weights) == is_shared
@@ -254,8 +258,8 @@ def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, ru
         loop.model.late = torch.ones(2)
         loop.model.potential += 1
         loop.train(4)
-    warned = [record.args[0] for record in caplog.records if "may differ" in record.msg]
-    assert warned == ["growing, late", "noise", "large"]
+    warned = list_logged_field(caplog, Code.TENSORS_MAY_DIFFER, "names")
+    assert warned == [["growing", "late"], ["noise"], ["large"]]
     assert "may differ in growing, large, late" in run("export", tmp_path / "run", "-o", tmp_path / "x.safetensors")[1]
     assert_same_state(load_file(tmp_path / "x.safetensors"), loop.model)
 

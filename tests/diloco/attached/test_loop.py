@@ -19,10 +19,12 @@ from torch import nn
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import StoreBusy, StoreFull, TicketError
+from spikemesh.notices import Code
 from spikemesh.swarm.ledger.ledger import Ledger
 from tests import hang
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
 from tests.hang import HANG_S
+from tests.support.logs import find_logged, list_logged_field
 from tests.swarm.codec.test_messages import TICKET
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
@@ -161,11 +163,11 @@ def test_loaded_weights_last_until_the_next_step(tmp_path: Path, caplog: pytest.
         loop.model.load_state_dict(snapshot.state_dict())  # Swapping weights in and out is not worth a warning.
         snapshot.load_state_dict(make_model(seed=6).state_dict())
         loop.idle()
-        assert not caplog.text
+        assert not caplog.records
         loop.model.get_submodule(part).load_state_dict(other.state_dict())
         assert torch.equal(loop.model[2].weight, make_model(seed=5)[2].weight)
         loop.idle()
-        assert torch.equal(loop.weights, trained) and "discarded the weights" in caplog.text
+        assert torch.equal(loop.weights, trained) and find_logged(caplog, Code.LOADED_WEIGHTS_DISCARDED)
         loop.model.load_state_dict(make_model(seed=6).state_dict())
     assert get_relative_error(loop.weights, trained) < 0.05
 
@@ -204,7 +206,8 @@ def test_self_check_withholds_a_bad_round(
         assert all(buffer.isfinite().all() for buffer in loop.model.buffers())
     assert all(entry.num_bytes and not entry.loss_change_nats for entry in swarm.run.log())
     assert torch.equal(loop.weights, start)
-    assert {"learning rate": "max_change", "not finite": "finite", "loss": "held-out loss"}[fault] in caplog.text
+    (reason,) = list_logged_field(caplog, Code.OWN_UPDATE_WITHHELD, "reason")
+    assert {"learning rate": "max_change", "not finite": "finite", "loss": "held-out loss"}[fault] in reason
     assert "1 update of yours" in run("status", tmp_path)[1]
 
 
@@ -239,10 +242,10 @@ def test_rising_schedule_passes_the_self_check(tmp_path: Path, caplog: pytest.Lo
         caplog.clear()
         loop.optimizer.param_groups[0]["lr"] = 3e-3
         loop.train(6)
-        assert not caplog.text
+        assert not caplog.records
         loop.optimizer.param_groups[0]["lr"] = 0.1
         loop.train(3)
-    assert len(swarm.run.log()) == 4 and "more than this run's updates can hold" in caplog.text
+    assert len(swarm.run.log()) == 4 and find_logged(caplog, Code.UPDATE_CLIPPED)
 
 
 def test_evaluation_does_not_affect_training(tmp_path: Path) -> None:
@@ -325,7 +328,7 @@ def test_full_disk_keeps_the_training_and_is_raised_on_exit(
     monkeypatch.setattr(Ledger, "insert", fail)
     with pytest.raises(StoreFull), loop.attach(tmp_path):
         loop.train(10)
-    assert torch.equal(loop.weights, plain.weights) and "training continues alone" in caplog.text
+    assert torch.equal(loop.weights, plain.weights) and find_logged(caplog, Code.TRAINING_WITHOUT_NODE)
 
 
 def test_script_without_close_exits_and_publishes(tmp_path: Path) -> None:
@@ -376,7 +379,7 @@ def test_training_without_an_optimizer_is_not_discarded(tmp_path: Path, caplog: 
     with (loop := Loop()).attach(tmp_path):
         loop.model[0].bias.data += 0.01
         trained = loop.weights
-    assert torch.equal(loop.weights, trained) and "took no step" in caplog.text
+    assert torch.equal(loop.weights, trained) and find_logged(caplog, Code.NO_STEP_TAKEN)
 
 
 def test_unusable_model_creates_nothing(tmp_path: Path) -> None:

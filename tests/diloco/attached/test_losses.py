@@ -13,9 +13,10 @@ from torch import Tensor, nn
 
 import spikemesh
 from spikemesh.diloco.rounds import regressions
-from spikemesh.notices import Code
+from spikemesh.notices import Code, Notice
 from tests import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
+from tests.support.logs import find_logged
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.long
@@ -52,8 +53,14 @@ class Classifier(Loop):
         return super().attach(source, sync_every=10, evaluate=self.compute_loss, options=node_options, **options)
 
 
-def read_status(run: Run, folder: Path) -> str:  # noqa: F811
-    return " ".join(run("status", folder)[1].split())
+def find_rises(folder: Path) -> list[Notice]:
+    """Return the notice of `status` that the merged model has become worse, if there is one."""
+    worker = spikemesh.open(folder).statistics().worker
+    return [notice for notice in (worker.notices if worker else ()) if notice.code == Code.LOSS_RISEN]
+
+
+def has_ada_trained_alone(folder: Path) -> bool:
+    return any(rise.fields["num_lone_updates"] and rise.fields["names"][0] == "ada" for rise in find_rises(folder))
 
 
 @pytest.mark.parametrize("is_split", [True, False])
@@ -86,33 +93,30 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
             if is_split:
                 # The length of a solo round depends on how many steps came before it.
                 hang.wait_until(
-                    lambda: "on alone" in read_status(run, folder),
-                    lambda: read_status(run, folder),
+                    lambda: has_ada_trained_alone(folder),
+                    lambda: find_rises(folder),
                     lambda: ada.train(10),
                 )
                 assert not closed.done()
         closed.result()
 
-    status = read_status(run, folder)
-    final_warnings = [message for message in caplog.messages if "at the end" in message]
+    rises = find_rises(folder)
+    final_warnings = find_logged(caplog, Code.FINAL_LOSS_RISEN)
     if is_split:
-        for text in (status, *final_warnings):
-            assert "ada trained on alone for" in text and "different data" in text and "finish together" in text
+        (rise,) = rises
+        for notice in (rise, *final_warnings):
+            assert notice.fields["names"][0] == "ada" and notice.fields["num_lone_updates"]
+            assert not notice.fields["is_seen_by_all"], "the cause is different data"
         mine.model.eval()
-        assert f"to {mine.compute_loss().item():.4g}." in status
+        assert rise.fields["loss"] == pytest.approx(mine.compute_loss().item(), rel=1e-4)
+        assert rise.text in " ".join(run("status", folder)[1].split())
     else:
-        assert "held-out data" not in status + caplog.text
+        assert not rises and not find_logged(caplog, Code.LOSS_RISEN, Code.JOINED_WITH_OTHER_DATA)
     assert len(final_warnings) == is_split
 
 
 @pytest.mark.parametrize("is_split", [True, False])
-def test_workers_that_take_turns_are_warned(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    run: Run,  # noqa: F811
-    *,
-    is_split: bool,
-) -> None:
+def test_workers_taking_turns_are_warned(tmp_path: Path, caplog: pytest.LogCaptureFixture, *, is_split: bool) -> None:
     """The first worker finds out after a restart, although BatchNorm's statistics have changed."""
     folder = tmp_path / "mine"
     buckets = [tmp_path / "bucket"]
@@ -122,14 +126,14 @@ def test_workers_that_take_turns_are_warned(
     ada = Classifier("ada", SECOND_HALF if is_split else MIXED, batch_norm=True)
     with ada.attach(swarm.invite(), folder=tmp_path / "ada", buckets=buckets):
         ada.train(100)
-    assert caplog.text.count("will overwrite their work") == is_split
+    assert len(find_logged(caplog, Code.JOINED_WITH_OTHER_DATA)) == is_split
 
     caplog.clear()
     mine.attach(folder, buckets=buckets).close()
-    assert ("at the end" in caplog.text) == ("ada trained on alone" in read_status(run, folder)) == is_split
+    assert bool(find_logged(caplog, Code.FINAL_LOSS_RISEN)) == has_ada_trained_alone(folder) == is_split
     if is_split:
         swarm.run.rollback(next(entry.id for entry in swarm.run.log() if entry.name == "ada"))
-        assert "Since its best" not in read_status(run, folder)
+        assert not find_rises(folder)
 
 
 def test_final_weights_are_measured_although_no_check_is_due(
@@ -145,5 +149,6 @@ def test_final_weights_are_measured_although_no_check_is_due(
             ada.train(100)
         hang.wait_until(lambda: len(swarm.run.log()) == len(other.run.log()), swarm.run.log)
     (rise,) = swarm.run.statistics().worker.notices
-    assert rise.code == Code.LOSS_RISEN and "ada" in rise.fields["names"] and "at the end" in caplog.text
-    assert "overwrite" not in caplog.text, "ada has joined while another worker was training"
+    assert rise.code == Code.LOSS_RISEN and "ada" in rise.fields["names"]
+    assert find_logged(caplog, Code.FINAL_LOSS_RISEN)
+    assert not find_logged(caplog, Code.JOINED_WITH_OTHER_DATA, Code.SOLO_ROUND_STARTED), "another worker was training"

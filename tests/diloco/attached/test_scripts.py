@@ -22,8 +22,10 @@ from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DataError, DuplicateKey, StoreBusy
+from spikemesh.notices import Code
 from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, get_relative_error, make_model
+from tests.support.logs import find_logged, list_logged_field
 
 pytestmark = pytest.mark.long
 
@@ -281,9 +283,9 @@ def test_new_optimizer_for_unshared_parameters_warns_at_once(tmp_path: Path, cap
         loop.model[2] = nn.Linear(32, 2)
         head = Loop(loop.model, torch.optim.Adam(loop.model[2].parameters()))
         head.train(1)
-        assert "a new optimizer trains 2.weight, which is not shared" in caplog.text
+        assert list_logged_field(caplog, Code.PARAMETER_NOT_SHARED, "name") == ["2.weight"]
         head.train(2)
-    assert caplog.text.count("not shared") == 1
+    assert len(find_logged(caplog, Code.PARAMETER_NOT_SHARED, Code.TENSORS_MAY_DIFFER)) == 1
 
 
 # --- The guide

@@ -20,6 +20,7 @@ import spikemesh
 from spikemesh.diloco.attached import swarm as swarm_module
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import ModelMismatch, SpikemeshError, StoreBusy, TicketError
+from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import BlobPart, decode_message
@@ -28,6 +29,7 @@ from spikemesh.swarm.transport.p2p import P2PTransport
 from tests import hang
 from tests.diloco.attached.support import LOOPBACK, Loop, get_relative_error, make_model
 from tests.support.deltas import decode_delta
+from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
 from tests.volunteers.join import create_fake_run
 
@@ -65,9 +67,9 @@ def test_worker_says_that_it_resumes_without_its_group(tmp_path: Path, caplog: p
     loop = Loop(make_model(0))
     with loop.attach(tmp_path / "run"):
         loop.train(3)
-    assert "already started" not in caplog.text
+    assert not find_logged(caplog, Code.RUN_ALREADY_STARTED)
     with loop.attach(tmp_path / "run", workers=2):
-        assert "does not wait until 2 are connected" in caplog.text
+        assert list_logged_field(caplog, Code.RUN_ALREADY_STARTED, "num_workers") == [2]
 
 
 @pytest.mark.long
@@ -253,7 +255,7 @@ def test_banned_worker_keeps_its_own_weights(tmp_path: Path, caplog: pytest.LogC
     with loop.attach(tmp_path / "eve", exit_timeout_s=0):
         loop.train(10)
     plain.train(10)
-    assert torch.equal(loop.weights, plain.weights) and "keeps this worker's own weights" in caplog.text
+    assert torch.equal(loop.weights, plain.weights) and find_logged(caplog, Code.LAST_ROUND_UNPUBLISHED)
 
 
 @pytest.mark.long
@@ -272,7 +274,7 @@ def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
         swarm.run.ban(invite="eve")
         hang.wait_until(lambda: other.run.statistics().role in ("revoked", "banned"), other.run.statistics)
     assert not compute_update.called, "a banned node ends no round"
-    assert "keeps this worker's own weights" in caplog.text
+    assert find_logged(caplog, Code.LAST_ROUND_UNPUBLISHED)
     torch.testing.assert_close(loop.weights, trained, rtol=0, atol=1e-6)
 
 
@@ -303,4 +305,4 @@ def test_guest_is_judged_by_evaluate_and_never_waits_for_the_admin(
     guest.train(20)
     trained = guest.weights
     visit.close()
-    assert get_relative_error(guest.weights, trained) < 0.2 and "keeps this worker's own weights" in caplog.text
+    assert get_relative_error(guest.weights, trained) < 0.2 and find_logged(caplog, Code.LAST_ROUND_UNPUBLISHED)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 
 import numpy as np
@@ -11,10 +10,9 @@ import torch
 from spikemesh.diloco.attached.arrays import Array, compute_fingerprint, from_array, to_array
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached_model import format_names, is_same_fingerprint, unpack_initial_buffers
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.swarm.crdt import Buffers, Genesis, Replica, ResetRef
 from spikemesh.utils.coordinates import BufferSpec, Vector
-
-logger = logging.getLogger("spikemesh")
 
 
 class SharedBuffers:
@@ -67,7 +65,8 @@ class SharedBuffers:
             if not is_same_fingerprint(compute_fingerprint(own), compute_fingerprint(initial)):
                 names.append(spec.name)
         if names:
-            logger.warning("spikemesh: replaced your values of %s by the run's", format_names(names))
+            text = f"replaced your values of {format_names(names)} by the run's"
+            log_notice(Notice.warning(Code.BUFFERS_REPLACED, text, names=sorted(names)))
 
     def collect_changes(self) -> Buffers:
         """Return copies of the buffers that have changed at some time since they were loaded.
@@ -87,5 +86,6 @@ class SharedBuffers:
                 arrays[spec.name] = values
         if not with_nan <= self._with_nan:
             self._with_nan |= with_nan
-            logger.warning("spikemesh: did not publish %s, because of NaN values", format_names(with_nan))
+            text = f"did not publish {format_names(with_nan)}, because of NaN values"
+            log_notice(Notice.warning(Code.BUFFERS_HAVE_NAN, text, names=sorted(with_nan)))
         return Buffers(arrays)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import cache
 from weakref import WeakKeyDictionary, WeakSet
@@ -14,8 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from spikemesh.diloco.attached.model import AttachedModel
-
-logger = logging.getLogger("spikemesh")
+from spikemesh.notices import Code, Notice, log_notice
 
 _HOOKS_BY_MODULE: WeakKeyDictionary[nn.Module, Hooks] = WeakKeyDictionary()
 _ACTIVE_HOOKS: set[Hooks] = set()
@@ -89,10 +87,9 @@ class Hooks:
         had_changed = self._model.restore_shards(weights)
         if had_changed and not self._has_warned:
             self._has_warned = True
-            logger.warning(
-                "spikemesh: discarded the weights from load_state_dict, because an attached model follows its run. "
-                "Load a checkpoint before `attach` to start a new run from it, or after the `with` block to use it"
-            )
+            text = "discarded the weights from load_state_dict, because an attached model follows its run"
+            hint = "Load a checkpoint before `attach` to start a new run from it, or after the `with` block to use it."
+            log_notice(Notice.warning(Code.LOADED_WEIGHTS_DISCARDED, text, hint=hint))
 
     def _begin_step(self, optimizer: Optimizer, *_: object) -> None:
         self._num_missed[optimizer] = 0
@@ -123,11 +120,9 @@ class Hooks:
         shared = set(self._model.tensors.trainable.values())
         for name, parameter in self._model.module.named_parameters():
             if parameter in parameters and parameter not in shared and parameter.requires_grad:
-                logger.warning(
-                    "spikemesh: a new optimizer trains %s, which is not shared. The shared parameters are fixed when a "
-                    "run is created. To share more, start a new run from this model",
-                    name,
-                )
+                text = f"a new optimizer trains {name}, which is not shared"
+                hint = "A run's shared parameters are fixed. To share more, start a new run from this model."
+                log_notice(Notice.warning(Code.PARAMETER_NOT_SHARED, text, hint=hint, name=name))
                 return
 
     def _replace(self, old: Optimizer, new: Optimizer) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 import torch
 
 from spikemesh.diloco.attached.buffers import SharedBuffers
@@ -16,10 +14,9 @@ from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.round_length import RoundLength
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.session import NodeSession
 from spikemesh.utils.coordinates import Vector
-
-logger = logging.getLogger("spikemesh")
 
 
 class AttachedLocalModel(LocalModel):
@@ -106,11 +103,10 @@ class AttachedLocalModel(LocalModel):
     def note_update(self, result: RoundResult, step: int) -> None:
         if result.is_clipped and not self._has_clipped:
             self._has_clipped = True
-            logger.warning(
-                "spikemesh: some weights changed by more than this run's updates can hold, so the merged model will "
-                "lag behind. Start a new run with `max_change` above %.2g",
-                self._config.max_change,
-            )
+            max_change = self._config.max_change
+            text = "some weights changed by more than this run's updates can hold, so the merged model will lag behind"
+            hint = f"Start a new run with `max_change` above {max_change:.2g}."
+            log_notice(Notice.warning(Code.UPDATE_CLIPPED, text, hint=hint, max_change=max_change))
         self._local.save_step(step)
 
     def finish(self) -> None:
@@ -118,11 +114,9 @@ class AttachedLocalModel(LocalModel):
         self._local.finish(has_stepped=self.has_stepped)
         changed = {} if self.has_stepped else self._buffers.collect_changes().arrays
         if changed:
-            logger.warning(
-                "spikemesh: discarded your changes to %s, because the optimizer took no step. Change buffers after the "
-                "`with` block, or take a step to publish them",
-                format_names(changed),
-            )
+            text = f"discarded your changes to {format_names(changed)}, because the optimizer took no step"
+            hint = "Change buffers after the `with` block, or take a step to publish them."
+            log_notice(Notice.warning(Code.BUFFER_CHANGES_DISCARDED, text, hint=hint, names=sorted(changed)))
 
     def load_merged_model(self) -> None:
         """After the node has stopped, replace the model's weights and buffers by the merged ones."""

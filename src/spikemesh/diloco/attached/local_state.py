@@ -5,7 +5,6 @@ Equal digests promise equal models. Every tensor that breaks this promise is the
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
 import numpy as np
@@ -16,6 +15,7 @@ from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffe
 from spikemesh.diloco.attached.description import describe_transients
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached_model import Progress, format_names, is_same_fingerprint, read_progress, write_progress
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts
 from spikemesh.swarm.codec.buffers import MAX_TOTAL_BUFFER_BYTES
@@ -23,8 +23,6 @@ from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
-
-logger = logging.getLogger("spikemesh")
 
 UNFIT = "the run's buffers have another shape or type, or only one of the two models has them"
 TOO_LARGE = "they are too large to be sent, or quantized. To share a parameter, train it in a new run"
@@ -123,11 +121,11 @@ class LocalState:
         new = names - self._warned
         if new:
             self._warned |= new
-            logger.warning(
-                "spikemesh: workers with the same digest may differ in %s. These tensors are not shared, because %s",
-                format_names(new),
-                reason,
+            text = (
+                f"workers with the same digest may differ in {format_names(new)}. These tensors are not shared, "
+                f"because {reason}"
             )
+            log_notice(Notice.warning(Code.TENSORS_MAY_DIFFER, text, names=sorted(new)))
 
     def _save(self, differing: frozenset[str]) -> None:
         """Save what an export needs. An adapter is exported without its base model, which can be far larger."""

@@ -8,7 +8,6 @@ float32 copy of the weights.
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
@@ -26,9 +25,8 @@ from spikemesh.diloco.attached.training import AttachedTraining, Service
 from spikemesh.diloco.drift_correction import DriftCorrection
 from spikemesh.diloco.hook import StepHook
 from spikemesh.errors import DataError, StoreError, TicketError
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.utils.units import quote_path
-
-logger = logging.getLogger("spikemesh")
 
 MAX_WAIT_S = 30.0
 """The longest that one step waits for a job. It waits only for computation and the disk, never for the network."""
@@ -80,7 +78,8 @@ class AttachedNode:
             undo.callback(self.abort)
             self.folder = self._thread.folder
             self._start_training(model)
-            logger.warning("spikemesh: %s", summary)  # Otherwise a mistyped folder would go unnoticed.
+            # This is a warning, which is shown by default, so that a mistyped folder does not go unnoticed.
+            log_notice(Notice.warning(Code.ATTACHED, summary, path=str(self.folder.path)))
             self.ticket = read_ticket(self.folder)
             self._wait_for_workers()
             undo.pop_all()
@@ -126,10 +125,11 @@ class AttachedNode:
 
     def _wait_for_workers(self) -> None:
         node = self._service.session.node
+        num_workers = self._settings.workers
 
         def is_group_complete() -> bool:
             num_others = sum(peer.is_training for peer in node.find_members())
-            return 1 + num_others >= self._settings.workers
+            return 1 + num_others >= num_workers
 
         def has_run_started() -> bool:
             return node.ledger.records.num_visible > 0
@@ -138,19 +138,17 @@ class AttachedNode:
             return not is_group_complete() and not has_run_started()  # The others may have come and gone.
 
         if has_run_started() and not is_group_complete():
-            logger.warning(
-                "spikemesh: the run has already started, so this worker does not wait until %d are connected. Workers "
-                "that never meet end with different weights. To start together again, use a new folder",
-                self._settings.workers,
+            text = (
+                f"the run has already started, so this worker does not wait until {num_workers} are connected. Workers "
+                "that never meet end with different weights"
             )
+            hint = "To start together again, use a new folder."
+            log_notice(Notice.warning(Code.RUN_ALREADY_STARTED, text, hint=hint, num_workers=num_workers))
         elif is_incomplete() and node.admin is not None:
             # The script is blocked here, so the user needs a command for another terminal.
-            command = f"`spikemesh ticket {quote_path(self.folder.path)}`"
-            logger.warning(
-                "spikemesh: waiting until %d workers have joined. %s prints their ticket",
-                self._settings.workers,
-                command,
-            )
+            hint = f"`spikemesh ticket {quote_path(self.folder.path)}` prints their ticket."
+            text = f"waiting until {num_workers} workers have joined"
+            log_notice(Notice.warning(Code.WAITING_FOR_WORKERS, text, hint=hint, num_workers=num_workers))
         self._wait_while(is_incomplete)
 
     def _is_running(self) -> bool:
@@ -213,7 +211,8 @@ class AttachedNode:
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
             reason = self._thread.ended.exception() or "it has reached its time limit"
-            logger.error("spikemesh: training continues alone, because the node has stopped: %s", reason)
+            text = f"training continues alone, because the node has stopped: {reason}"
+            log_notice(Notice.error(Code.TRAINING_WITHOUT_NODE, text, reason=str(reason)))
 
     def close(self, ending: Ending) -> AttachedNode:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
@@ -226,10 +225,11 @@ class AttachedNode:
         learner.round_tokens += self._step_log.take_report().num_tokens  # They were logged after the last step.
         try:
             if not self._model.has_stepped and self._model.mirror.has_model_changed():
-                logger.warning(
-                    "spikemesh: the weights have changed, but the optimizer that was passed to `attach` took no step. "
-                    "Nothing was published, and the model keeps its weights"
+                text = (
+                    "the weights have changed, but the optimizer that was passed to `attach` took no step. Nothing was "
+                    "published, and the model keeps its weights"
                 )
+                log_notice(Notice.warning(Code.NO_STEP_TAKEN, text))
                 return self
             is_flushed = self._publish_last_round(blocked_s)
             if is_flushed and self._is_running():
@@ -244,7 +244,8 @@ class AttachedNode:
             self._model.load_merged_model()
             self._report_final_loss()
         else:
-            logger.warning("spikemesh: the last round was not published, so the model keeps this worker's own weights")
+            text = "the last round was not published, so the model keeps this worker's own weights"
+            log_notice(Notice.warning(Code.LAST_ROUND_UNPUBLISHED, text))
         if self._evaluation_error is not None and ending is Ending.FINISHED:  # Else it would hide the loop's error.
             raise self._evaluation_error
         return self
@@ -261,7 +262,7 @@ class AttachedNode:
                 self.folder.write_statistics(msgspec.structs.replace(saved, worker=statistics))
         rise = self._service.worker.detector.describe_regression()
         if rise is not None:
-            logger.warning("spikemesh: at the end, %s", rise)
+            log_notice(Notice.warning(Code.FINAL_LOSS_RISEN, f"at the end, {rise.text}", hint=rise.hint, **rise.fields))
 
     def _publish_last_round(self, timeout_s: float) -> bool:
         """Return whether all training has been published, or was discarded by a rollback or the self-check."""
@@ -294,18 +295,17 @@ class AttachedNode:
 
         wait_until(start_s + min(timeout_s, QUIET_EXIT_S))
         if not (delivery.done() or has_failed()) and timeout_s > QUIET_EXIT_S:
-            logger.warning("spikemesh: waiting up to %g s for workers that are still training or offline", timeout_s)
+            text = f"waiting up to {timeout_s:g} s for workers that are still training or offline"
+            log_notice(Notice.warning(Code.WAITING_ON_EXIT, text, timeout_s=timeout_s))
         wait_until(start_s + timeout_s)
         if has_failed():
             delivery.cancel()
             self._wait_for_delivery(wait_for_others=False)
         elif delivery.cancel():
-            logger.warning(
-                "spikemesh: stopped waiting for the other workers after %g s. To exchange the remaining updates, run "
-                "%s while one of them is running",
-                timeout_s,
-                f"`spikemesh admin sync {quote_path(self.folder.path)}`",
-            )
+            text = f"stopped waiting for the other workers after {timeout_s:g} s"
+            command = f"`spikemesh admin sync {quote_path(self.folder.path)}`"
+            hint = f"To exchange the remaining updates, run {command} while one of them is running."
+            log_notice(Notice.warning(Code.EXIT_TIMED_OUT, text, hint=hint, timeout_s=timeout_s))
 
     def abort(self) -> None:
         """Stop the node without touching the model."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
@@ -18,7 +17,7 @@ from spikemesh.diloco.attached.training import AttachedTraining
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import ModerationError, StoreBusy
-from spikemesh.notices import Notice
+from spikemesh.notices import log_notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, suggest_run_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
@@ -93,13 +92,7 @@ def join(
 
 def _start_node(run: str | Path, folder: Path | None, training: AttachedTraining, settings: Settings) -> NodeThread:
     plan = prepare_join(run, folder, settings.node_options, lambda *_: training, model=ATTACHED_MODEL)
-    return NodeThread(plan, _log_event, owner_call="close() on the Swarm from `attach`")
-
-
-def _log_event(event: Notice) -> None:
-    """Pass an event to Python's `logging`, which by default shows only warnings and errors."""
-    level = logging.getLevelNamesMapping()[event.level.upper()]
-    logging.getLogger("spikemesh").log(level, "spikemesh: %s", event)
+    return NodeThread(plan, log_notice, owner_call="close() on the Swarm from `attach`")
 
 
 def check_arguments(run: str | Path, folder: Path | None, node_options: Mapping[str, object]) -> None:

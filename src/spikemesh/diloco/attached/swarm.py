@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
@@ -20,10 +19,9 @@ from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.node import AttachedNode, Ending
 from spikemesh.diloco.attached.start import Settings, iter_folders
 from spikemesh.diloco.model_functions import ATTACHED_MODEL
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.config.parsing import normalize_bucket_urls
 from spikemesh.run.handle import Run
-
-logger = logging.getLogger("spikemesh")
 
 
 def attach(
@@ -293,7 +291,8 @@ class Swarm:
         own_folder = origin.folder if self._node is None else self._node.folder.path.resolve()
         has_model = self._hooks is not None and self._hooks.observes(model)
         if has_model or folder in (origin.folder, own_folder):
-            logger.warning("spikemesh: closing the earlier Swarm in %s, which was left open", own_folder)
+            text = f"closing the earlier Swarm in {own_folder}, which was left open"
+            log_notice(Notice.warning(Code.EARLIER_SWARM_CLOSED, text, path=str(own_folder)))
             self._close_quietly(Ending.ABANDONED)
 
     def _close_quietly(self, ending: Ending) -> None:
@@ -302,7 +301,7 @@ class Swarm:
             try:
                 self._close(ending)
             except errors.SpikemeshError as error:
-                logger.warning("spikemesh: the last round was not published: %s", error)
+                log_notice(Notice.failure(Code.LAST_ROUND_UNPUBLISHED, "publish the last round", error))
         elif self._detach():
             self._model.ranks.close()
             if self._node is not None:

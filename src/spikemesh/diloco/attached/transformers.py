@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,7 @@ from torch.optim import Optimizer
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from spikemesh.diloco.attached.swarm import Swarm, attach
-
-logger = logging.getLogger("spikemesh")
+from spikemesh.notices import Code, Notice, log_notice
 
 
 class SwarmCallback(TrainerCallback):
@@ -56,9 +54,8 @@ class SwarmCallback(TrainerCallback):
             raise ValueError("SwarmCallback ends with the run's merged weights. Set load_best_model_at_end=False")
         self.swarm = attach(model, optimizer, self._run, **self._options)
         if not _reseed(train_dataloader, self.swarm.data_seed):
-            logger.warning(
-                "spikemesh: cannot reseed this Trainer's sampler. Give each worker its own data or its own `seed`"
-            )
+            hint = "Give each worker its own data or its own `seed`."
+            log_notice(Notice.warning(Code.SAMPLER_NOT_RESEEDED, "cannot reseed this Trainer's sampler", hint=hint))
 
     def on_log(self, *_: Any, logs: Mapping[str, Any], **__: Any) -> None:  # type: ignore[override]
         if self.swarm is not None and "loss" in logs:
