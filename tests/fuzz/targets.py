@@ -23,11 +23,11 @@ import safetensors
 
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.errors import InvalidData, TicketError
+from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import decisions, manifests, pages, ticket
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt.audit import audit
 from spikemesh.swarm.crdt.history import pack_records
 from tests.fuzz import seeds
 from tests.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack

@@ -27,7 +27,7 @@ from spikemesh.errors import (
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder, advise_download
 from spikemesh.swarm.clock import run_in_thread
-from spikemesh.swarm.codec import Hello, TensorFileLayout, check_tensors, open_vectors, sign_proof
+from spikemesh.swarm.codec import Hello, TensorFileLayout, Welcome, check_tensors, open_vectors, sign_proof
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.events import EventBus, describe_damaged_file
 from spikemesh.swarm.identity import Identity
@@ -36,7 +36,7 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.multipart import DiskPartCache
 from spikemesh.swarm.sync.peers import to_peer_address, to_peer_info
-from spikemesh.swarm.sync.rpc import fetch_genesis, greet
+from spikemesh.swarm.sync.rpc import call_peer, fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
@@ -95,7 +95,7 @@ def _make_hello(transport: Transport, contact: Contact) -> Hello:
 async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, contact: Contact) -> Genesis:
     try:
         if contact.invite is not None:
-            await greet(transport, peer, _make_hello(transport, contact))
+            await call_peer(transport, peer, _make_hello(transport, contact), Welcome)
         return await fetch_genesis(transport, peer, contact.run_id)
     except PeerRefused:
         raise
@@ -192,7 +192,7 @@ async def _fetch_weights_from_peers(
     hello = _make_hello(transport, contact)
     for peer in contact.dialable_peers:
         with contextlib.suppress(PeerUnreachable, InvalidData):
-            others = (await greet(transport, peer, hello)).peers
+            others = (await call_peer(transport, peer, hello, Welcome)).peers
             break
     else:
         peer = contact.peers[0]

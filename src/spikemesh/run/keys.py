@@ -15,10 +15,11 @@ from pathlib import Path
 from spikemesh.errors import ModerationError, SpikemeshError, StoreCorrupt, TicketError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.swarm.codec import decode_ticket, encode_ticket, is_portable_url
-from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS, Contact
+from spikemesh.swarm.codec import PeerInfo, decode_ticket, encode_ticket, is_portable_url
+from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
+from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
@@ -109,7 +110,7 @@ def _get_retired_path(folder: RunFolder, node_id: bytes) -> Path:
     return folder.path / f"identity-{node_id.hex()[:NAME_DIGITS]}.key"
 
 
-def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | None) -> str:
+def make_ticket(folder: RunFolder, peers: Sequence[PeerInfo], invite: Identity | None) -> str:
     """Encode a ticket. It includes only the buckets whose URLs also work on other machines."""
     config = folder.read_config()
     buckets = tuple(filter(is_portable_url, config.bucket))
@@ -119,7 +120,7 @@ def make_ticket(folder: RunFolder, peers: Sequence[Contact], invite: Identity | 
 
 def write_ticket(folder: RunFolder, address: PeerAddress) -> None:
     """Save the ticket of the running node, from which other processes learn its address."""
-    ticket = make_ticket(folder, [address], get_shared_invite(folder))
+    ticket = make_ticket(folder, [to_peer_info(address)], get_shared_invite(folder))
     write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
 
 
@@ -159,20 +160,20 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         return make_ticket(folder, [*_read_own_addresses(folder), *others], key)
     if others or folder.read_config().bucket:
         node_id = folder.read_node_id() or Identity.load_or_create(folder.path).id
-        return make_ticket(folder, others or [PeerAddress(id=node_id)], key)
+        return make_ticket(folder, others or [PeerInfo(id=node_id)], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
         hint=f"Start the node with `spikemesh join {quote_path(folder.path)}`.",
     )
 
 
-def _list_saved_members(folder: RunFolder) -> list[PeerAddress]:
+def _list_saved_members(folder: RunFolder) -> list[PeerInfo]:
     roster = read_records(folder.path).roster
     proofs = folder.read_peer_proofs()
-    return [peer for peer in folder.read_peers() if roster.is_member(peer.id, proofs.get(peer.id))]
+    return [to_peer_info(peer) for peer in folder.read_peers() if roster.is_member(peer.id, proofs.get(peer.id))]
 
 
-def _read_own_addresses(folder: RunFolder) -> Sequence[Contact]:
+def _read_own_addresses(folder: RunFolder) -> Sequence[PeerInfo]:
     try:
         return decode_ticket(folder.ticket_path.read_text(errors="replace")).peers
     except TicketError as error:

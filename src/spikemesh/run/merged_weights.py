@@ -29,7 +29,7 @@ from spikemesh.swarm.codec import (
     max_buffer_bytes,
     read_delta,
 )
-from spikemesh.swarm.codec.pages import LazyPageIndex
+from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, Record, RecordSet, Update
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, BufferFold, compute_model_digest
 from spikemesh.swarm.ledger.chunks import ChunkPool
@@ -126,7 +126,7 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
         tail: dict[bytes, Record] = {}
         try:
             with explain_foreign_records(folder):
-                manifest = saved.decode_manifest(genesis, run_id, LazyPageIndex(run_id, partial(_read_blob, folder)))
+                manifest = saved.decode_manifest(genesis, run_id, PageIndex(run_id, partial(_read_blob, folder)))
                 records = saved.decode_records(genesis, run_id, manifest)
             tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in damaged}
             return read(RecordSet(records.roster, manifest, tail))

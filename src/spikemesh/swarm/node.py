@@ -299,16 +299,13 @@ class Node:
         members = self._list_known_members() if wait_for_others else self.find_members()
         await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self._drop_departed(members)))
         if wait_for_others:
-            await self._wait_for_unfinished_members()
+            while others := self._find_unfinished_members() + self.peers.list_untried():
+                await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
+                await asyncio.gather(*map(self.gossip.exchange, others))
+                await self.clock.sleep(GREET_GRACE_S)
         await self.wait_until_fetched()
         if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
             await self.clock.sleep(3 * GREET_GRACE_S)
-
-    async def _wait_for_unfinished_members(self) -> None:
-        while others := self._find_unfinished_members() + self.peers.list_untried():
-            await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
-            await asyncio.gather(*map(self.gossip.exchange, others))
-            await self.clock.sleep(GREET_GRACE_S)
 
     def _list_known_members(self) -> list[Peer]:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]

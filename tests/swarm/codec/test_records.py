@@ -32,7 +32,7 @@ from spikemesh.swarm.codec.decisions import (
     encode_roster,
 )
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
-from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Decision, DecisionBody, Genesis, Guest, Invite, Manifest, Roster
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
@@ -162,7 +162,7 @@ def test_manifest_has_room_for_the_largest_model_and_ten_million_updates() -> No
 
 
 def test_stored_manifest_round_trip() -> None:
-    index = LazyPageIndex(RUN_ID, {blake3(PAGE).digest(): PAGE}.__getitem__)
+    index = PageIndex(RUN_ID, {blake3(PAGE).digest(): PAGE}.__getitem__)
     manifest = decode_stored_manifest(MANIFEST.wire, GENESIS, RUN_ID, index)
     assert (manifest.signed, tuple(manifest.history)) == (MANIFEST, HISTORY)
     assert decode_stored_manifest(b"", GENESIS, RUN_ID, index).signed == Manifest.initial(GENESIS, RUN_ID).signed

@@ -9,12 +9,13 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
+from spikemesh.run.monitor.audit import audit
+from spikemesh.run.monitor.statistics import AuditFinding
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.decisions import DOMAIN, MAX_ROSTER_BYTES, count_roster_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import DecisionBody, SyncMessage, make_push
-from spikemesh.swarm.crdt.audit import SealedAfterBan, audit
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.bucket.decisions import MAX_UNUSABLE_READS
@@ -162,7 +163,11 @@ def test_ban_survives_a_backup_that_trains_a_longer_history(backend: Backend, re
             assert all(records.is_visible(record.id) for record in honest)
             assert records.is_visible(early.id) != retract
             # A ban never invalidates a seal. But a retraction is a reset, which outranks any longer history.
-            assert list(audit(records)) == ([] if retract else [SealedAfterBan(peer_id(ATTACKER).hex(), late.id.hex())])
+            assert list(audit(records)) == (
+                []
+                if retract
+                else [AuditFinding(finding="sealed_after_ban", key=peer_id(ATTACKER).hex(), update=late.id.hex())]
+            )
             assert not await node.publish(*make_update(ATTACKER, 3))
             assert not await node.publish(*make_update(ATTACKER + 1, 1))
 

@@ -23,7 +23,8 @@ from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
-from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectStore
+from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.transport.bucket import Bucket
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim import run_in_virtual_time
@@ -37,14 +38,14 @@ ROUND_S = 5.0
 each_backend = pytest.mark.parametrize("backend", ["gossip", "bucket"])
 
 
-def add_bucket(node: Node, objects: ObjectStore, seed: int) -> None:
+def add_bucket(node: Node, objects: Bucket | MemoryBucket, seed: int) -> None:
     client = BucketClient(objects, run_inline)
     rng = random.Random(seed)
     node.add_bucket(BucketBackend(client=client, context=node.context, rng=rng, config=BUCKET_CONFIG))
 
 
 class MemoryBucket:
-    """An `ObjectStore` in memory. It serves a blob only if `serves` returns True for its hash."""
+    """A `Bucket` in memory. It serves a blob only if `serves` returns True for its hash."""
 
     url = "in memory"
 

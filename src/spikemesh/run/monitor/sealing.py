@@ -10,12 +10,10 @@ import contextlib
 from itertools import islice
 from typing import NamedTuple
 
-import msgspec
-
 from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.run.monitor.audit import audit
 from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.crdt.audit import audit
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import compute_turn_s, is_seal_due
 
@@ -70,8 +68,7 @@ class _Auditor:
             return
         self._audited = version
         with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports a lost page.
-            found = msgspec.to_builtins(list(islice(audit(records), MAX_FINDINGS)))
-            self.findings = msgspec.convert(found, tuple[AuditFinding, ...])
+            self.findings = tuple(islice(audit(records), MAX_FINDINGS))
 
 
 class SealingMonitor:

@@ -138,7 +138,14 @@ class SealerContact(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuditFinding(msgspec.Struct, frozen=True, kw_only=True):
-    """A finding of `spikemesh.swarm.crdt.audit`, in a form that can be read without importing NumPy."""
+    """A decision of the admin that has not had its full effect, as found by `audit`. Keys and ids are in hex.
+
+    The values of `finding` are:
+        reset_pending: The admin has signed a history reset of this `kind`, but no manifest on it has arrived.
+        removal_lost: A reset of this `kind` has lost to a rival. `update` is the first that it removed and that counts.
+        sealer_not_removed: The current reset was signed without knowing that the sealer `key` was banned or removed.
+        sealed_after_ban: A sealer that did not know of a ban yet has sealed updates of `key`. `update` is the last.
+    """
 
     finding: Literal["reset_pending", "removal_lost", "sealer_not_removed", "sealed_after_ban"]
     kind: str = ""

@@ -40,7 +40,7 @@ from spikemesh.swarm.codec import compute_run_id, decode_buffers, decode_stored_
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_stored_roster, encode_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
-from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, LazyPageIndex, unpack_records
+from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex, unpack_records
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Buffers, Genesis, RecordSet, Replica
 from spikemesh.swarm.crdt.accumulator import ChunkValues
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, compute_model_digest
@@ -182,7 +182,7 @@ def read_point_records(path: Path, genesis: Genesis, folder: Path | None = None)
     with _open_for_run(path, genesis) as archive:
         if "manifest" not in archive.namelist():
             raise _make_weights_only_error(path)
-        index = LazyPageIndex(run_id, partial(_read_page, path, genesis, folder or get_run_folder(path)))
+        index = PageIndex(run_id, partial(_read_page, path, genesis, folder or get_run_folder(path)))
         roster = decode_stored_roster(read_member(archive, "roster", 2 * MAX_ROSTER_BYTES), genesis, run_id)
         wire = read_member(archive, "manifest", MAX_MANIFEST_BYTES)
         manifest = decode_stored_manifest(wire, genesis, run_id, index)

@@ -7,6 +7,10 @@ Input is untrusted. Each format has one decoder, which validates everything befo
 specified in docs/design/wire-format.md.
 """
 
+# Other packages import the following names from here.
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
 from spikemesh.swarm.codec.buffers import decode_buffers, max_buffer_bytes
 from spikemesh.swarm.codec.decisions import decode_decision, sign_decision
 from spikemesh.swarm.codec.delta import (
@@ -65,68 +69,3 @@ from spikemesh.swarm.codec.tensors import (
 )
 from spikemesh.swarm.codec.ticket import Ticket, decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.crdt import WEIGHT_ONE
-
-__all__ = [
-    "DENSE",
-    "MAX_PART_BYTES",
-    "MAX_RECORD_BYTES",
-    "PART_BYTES",
-    "TOP_K",
-    "WEIGHT_ONE",
-    "BlobPart",
-    "Codebook",
-    "GenesisReply",
-    "GetBlob",
-    "GetGenesis",
-    "GetPartHashes",
-    "Hello",
-    "LazyTensor",
-    "Message",
-    "PackedDelta",
-    "PartHashes",
-    "PeerInfo",
-    "QuantizedDelta",
-    "Refusal",
-    "StoredVector",
-    "Submission",
-    "TensorFileLayout",
-    "Tensors",
-    "Ticket",
-    "TiledTopK",
-    "Verdict",
-    "Welcome",
-    "check_tensors",
-    "compute_run_id",
-    "decode_buffers",
-    "decode_decision",
-    "decode_genesis",
-    "decode_manifest",
-    "decode_message",
-    "decode_record",
-    "decode_stored_manifest",
-    "decode_stored_record",
-    "decode_ticket",
-    "dequantize",
-    "encode_delta",
-    "encode_genesis",
-    "encode_message",
-    "encode_ticket",
-    "encode_tiles",
-    "is_portable_url",
-    "is_valid_proof",
-    "iter_tensor_file_parts",
-    "max_buffer_bytes",
-    "max_delta_bytes",
-    "open_delta",
-    "open_vectors",
-    "quantize",
-    "read_delta",
-    "read_metadata",
-    "read_tensor_file",
-    "sign_decision",
-    "sign_manifest",
-    "sign_proof",
-    "sign_record",
-    "view_weights",
-    "write_tensors",
-]

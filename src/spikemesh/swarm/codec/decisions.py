@@ -18,7 +18,6 @@ from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster
 from spikemesh.swarm.crdt.records import MAX_COUNTER
-from spikemesh.swarm.crdt.roster import HistoryReset
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -115,11 +114,10 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     for revocation in body.revocations:
         keys += [revocation.invite, *revocation.kept]
     yield from _check_sizes(keys)
-    if body.reset is not None:
-        yield from _find_reset_problems(body.reset)
 
-
-def _find_reset_problems(reset: HistoryReset) -> Iterator[str]:
+    reset = body.reset
+    if reset is None:
+        return
     if reset.parent is None:
         yield "a history reset must have a parent"
         return

@@ -326,27 +326,20 @@ def open_delta(data: Blob, *, num_coordinates: int, max_buffer_bytes: int = 0) -
             f"a delta with {num_sent.sum()} sent values needs {sections_bytes} bytes of sections, "
             f"got {len(data) - sections_offset}"
         )
+
+    # The header is never parsed. It must equal the one that this node would write for one of the codebooks.
+    header = bytes(data[:body_offset])
     lengths = [sections_offset - body_offset, sections_bytes, len(data) - buffers_offset]
-    codebook = _read_codebook(bytes(data[:body_offset]), num_coordinates, lengths)
-    sections = np.frombuffer(data, np.uint8, sections_bytes, sections_offset)
-    return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook, data[buffers_offset:])
-
-
-def _read_codebook(header: bytes, num_coordinates: int, lengths: list[int]) -> Codebook:
-    """Return the codebook that `header` names. Raise `InvalidData` unless the header is exactly the expected one."""
-    codebook = next((book for book in CODEBOOKS.values() if _encode_codebook_field(book) in header), None)
+    codebook = next((book for book in CODEBOOKS.values() if f'"codebook":"{book.name}"'.encode() in header), None)
     if codebook is None or header != _encode_header(num_coordinates, codebook, lengths):
         raise InvalidData(f"not a {FORMAT} header for {num_coordinates} coordinates: {header[8:]!r:.200}")
-    return codebook
+    sections = np.frombuffer(data, np.uint8, sections_bytes, sections_offset)
+    return PackedDelta(num_coordinates, forms, num_sent, num_bytes, sections, codebook, data[buffers_offset:])
 
 
 def _count_section_bytes(num_sent: Integers, num_bytes: Integers) -> Integers:
     code_bytes = (num_sent + 1) // 2
     return code_bytes + num_bytes + num_groups(num_sent)
-
-
-def _encode_codebook_field(codebook: Codebook) -> bytes:
-    return f'"codebook":"{codebook.name}"'.encode()
 
 
 def _encode_header(num_coordinates: int, codebook: Codebook, lengths: list[int]) -> bytes:

@@ -108,10 +108,6 @@ def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
         yield from check_range("size of a chunk", chunk.num_bytes, 0, MAX_CHUNK_BYTES)
     if body.buffers is not None:
         yield from check_range("size of the buffers", body.buffers.num_bytes, 1, max_buffer_bytes(genesis.buffers))
-    yield from _find_removal_problems(body)
-
-
-def _find_removal_problems(body: ManifestBody) -> Iterator[str]:
     previous_stop = 0
     for removal in body.removals:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:

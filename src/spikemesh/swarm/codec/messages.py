@@ -17,7 +17,7 @@ fields.
 from __future__ import annotations
 
 import ipaddress
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -196,7 +196,6 @@ _NonSyncMessage = (
 )
 Message = _NonSyncMessage | SyncMessage
 
-Greeting = TypeVar("Greeting", Hello, Welcome)
 
 _DECODER: msgspec.msgpack.Decoder[_NonSyncMessage | _BoundedSyncMessage] = msgspec.msgpack.Decoder(
     _NonSyncMessage | _BoundedSyncMessage
@@ -229,29 +228,22 @@ def decode_message(data: bytes) -> Message:
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
                 raise InvalidData(f"the peer uses protocol version {message.version} instead of {PROTOCOL_VERSION}")
-            return _check_greeting(message)
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)
             if message.address is not None:
                 check_peer(message.address)
-            return _check_greeting(message)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
+
+    if isinstance(message, Hello | Welcome):
+        for problem in check_proof(message.proof):  # `is_valid_proof` caches its arguments, so they must be small.
+            raise InvalidData(problem)
+        # Clear labels with unprintable characters, such as escape codes. They do not make the message invalid, because
+        # the sender may be honest: Python versions differ in which characters they consider printable.
+        if not (message.name.isprintable() and message.software.isprintable()):
+            return msgspec.structs.replace(message, name="", software="")
     return message
-
-
-def _check_greeting(message: Greeting) -> Greeting:
-    """Check the size of the proof, and clear both labels if either has unprintable characters, such as escape codes.
-
-    Such labels do not make the message invalid, because the sender may be honest: Python versions differ in which
-    characters they consider printable.
-    """
-    for problem in check_proof(message.proof):  # `is_valid_proof` caches its arguments, so they must be small.
-        raise InvalidData(problem)
-    if message.name.isprintable() and message.software.isprintable():
-        return message
-    return msgspec.structs.replace(message, name="", software="")
 
 
 def check_peer(peer: PeerInfo) -> None:

@@ -86,15 +86,17 @@ class PageIndex:
 
     Args:
         read_blob: Returns a verified blob by hash. Its errors propagate to whoever reads a `History`.
+        table: By default, a table in memory is built at the first search, because most commands never search.
 
     Attributes:
         num_rebuilds: How often the table has been rebuilt.
     """
 
-    def __init__(self, run_id: bytes, read_blob: Callable[[bytes], Blob], table: KeyTable) -> None:
+    def __init__(self, run_id: bytes, read_blob: Callable[[bytes], Blob], table: KeyTable | None = None) -> None:
         self._run_id = run_id
         self._read_blob = read_blob
-        self._table = table
+        self._table = MemoryKeyTable() if table is None else table
+        self._is_lazy = table is None
         self._lock = threading.RLock()
         self._is_complete = True
         """False while the table is being rebuilt."""
@@ -154,6 +156,11 @@ class PageIndex:
         return False
 
     def _cover(self, pages: Sequence[BlobRef]) -> None:
+        """Make `find` search these pages too."""
+        if self._is_lazy:
+            self._pages.update((page.hash, page) for page in pages)
+            self._is_complete = False
+            return
         with self._lock:
             new = [page for page in pages if page.hash not in self._pages]
             try:
@@ -193,14 +200,3 @@ class PageIndex:
 
     def _read_full_page(self, page_hash: bytes) -> tuple[Record, ...]:
         return decode_page(self._read_blob(page_hash), self._run_id, PAGE_RECORDS)
-
-
-class LazyPageIndex(PageIndex):
-    """An index in memory that is built at the first search. Most commands never search the history."""
-
-    def __init__(self, run_id: bytes, read_blob: Callable[[bytes], Blob]) -> None:
-        super().__init__(run_id, read_blob, MemoryKeyTable())
-
-    def _cover(self, pages: Sequence[BlobRef]) -> None:
-        self._pages.update((page.hash, page) for page in pages)
-        self._is_complete = False

@@ -139,7 +139,10 @@ def view_weights(data: bytes | memoryview, *, allow_complex: bool = False) -> di
     for name, tensor in _parse_header(data, dtypes).tensors.items():
         array = _view_tensor(data, name, tensor, dtypes[tensor.dtype])
         try:
-            arrays[name] = _upcast_half(np.require(array, requirements="A"), tensor.dtype)
+            array = np.require(array, requirements="A")
+            if tensor.dtype == "BF16":  # A bfloat16 is the upper half of a float32.
+                array = (array.astype(np.uint32) << 16).view(np.float32)
+            arrays[name] = array.astype(np.float32) if tensor.dtype == "F16" else array
         except ValueError as error:  # An empty array's shape can be within NumPy's limit only until it is upcast.
             raise InvalidData(f"tensor {name:.64} has an unsupported shape: {tensor.shape!s:.100}") from error
     return arrays
@@ -167,12 +170,6 @@ def _view_tensor(data: bytes | memoryview, name: str, tensor: StoredTensor, dtyp
     if array.dtype == np.bool_ and (array.view(np.uint8) > 1).any():
         raise InvalidData(f"boolean tensor {name:.64} must hold only 0 and 1, got {array.view(np.uint8).max()}")
     return array
-
-
-def _upcast_half(array: Array, dtype_name: str) -> Array:
-    if dtype_name == "BF16":
-        return (array.astype(np.uint32) << 16).view(np.float32)
-    return array.astype(np.float32) if dtype_name == "F16" else array
 
 
 @dataclass(frozen=True)

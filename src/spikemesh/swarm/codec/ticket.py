@@ -20,7 +20,7 @@ import binascii
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 from blake3 import blake3
@@ -78,17 +78,6 @@ class Ticket:
     """`none`, `public`, or up to four URLs separated by commas. Empty if the ticket does not say."""
 
 
-class Contact(Protocol):
-    """A peer's public key, `ip:port` addresses and optional relay URL."""
-
-    @property
-    def id(self) -> bytes: ...
-    @property
-    def addresses(self) -> tuple[str, ...]: ...
-    @property
-    def relay_url(self) -> str | None: ...
-
-
 _PAYLOAD_DECODER = msgspec.msgpack.Decoder(_Payload)
 
 
@@ -100,7 +89,7 @@ def is_portable_url(url: str) -> bool:
 
 def encode_ticket(
     run_id: bytes,
-    peers: Sequence[Contact],
+    peers: Sequence[PeerInfo],
     buckets: tuple[str, ...] = (),
     invite: bytes | None = None,
     relays: str = "",
@@ -139,21 +128,17 @@ def decode_ticket(text: str) -> Ticket:
     if checksum != _compute_checksum(payload) or len(checksum) < CHECKSUM_BYTES:
         raise TicketError("the ticket is mistyped or incomplete (checksum mismatch). Copy the whole ticket again.")
     try:
-        return _decode_payload(payload)
+        fields = parse(_PAYLOAD_DECODER, payload, "ticket")
+        if not all(map(is_portable_url, fields.buckets)):
+            raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {fields.buckets}")
+        if not _RELAYS.fullmatch(fields.relays):
+            raise InvalidData(f"expected none, public or up to four http(s) URLs as relays, got {fields.relays!r}")
+        peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in fields.peers)
+        for peer in peers:
+            check_peer(peer)
+        return Ticket(fields.run_id, peers, fields.buckets, fields.invite, fields.relays)
     except InvalidData as error:
         raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
-
-
-def _decode_payload(data: bytes) -> Ticket:
-    payload = parse(_PAYLOAD_DECODER, data, "ticket")
-    if not all(map(is_portable_url, payload.buckets)):
-        raise InvalidData(f"expected plain bucket URLs ({', '.join(BUCKET_SCHEMES)}), got {payload.buckets}")
-    if not _RELAYS.fullmatch(payload.relays):
-        raise InvalidData(f"expected none, public or up to four http(s) URLs as relays, got {payload.relays!r}")
-    peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in payload.peers)
-    for peer in peers:
-        check_peer(peer)
-    return Ticket(payload.run_id, peers, payload.buckets, payload.invite, payload.relays)
 
 
 def _encode_base32(data: bytes) -> str:

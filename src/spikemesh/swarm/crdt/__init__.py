@@ -11,6 +11,10 @@ other what the other lacks.
 This package is pure: it uses no files, sockets, clocks or randomness.
 """
 
+# Other packages import the following names from here.
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
 from spikemesh.swarm.crdt.accumulator import FIXED_POINT_BITS, Accumulator, Addend, ArrayChunk, Chunk
 from spikemesh.swarm.crdt.buffers import Buffers
 from spikemesh.swarm.crdt.history import BlobRef, History
@@ -20,41 +24,3 @@ from spikemesh.swarm.crdt.records import WEIGHT_ONE, Genesis, Guest, LocalTensor
 from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
 from spikemesh.swarm.crdt.roster import DEFAULT_INVITE, Decision, DecisionBody, Invite, Roster
 from spikemesh.swarm.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison
-
-__all__ = [
-    "DEFAULT_INVITE",
-    "FIXED_POINT_BITS",
-    "WEIGHT_ONE",
-    "Accumulator",
-    "Addend",
-    "ArrayChunk",
-    "BlobRef",
-    "Buffers",
-    "Chunk",
-    "Decision",
-    "DecisionBody",
-    "Genesis",
-    "Guest",
-    "History",
-    "Invite",
-    "LocalTensor",
-    "Manifest",
-    "ManifestBody",
-    "Proof",
-    "Rank",
-    "Record",
-    "RecordSet",
-    "Removal",
-    "Replica",
-    "ResetRef",
-    "Roster",
-    "SignedManifest",
-    "SyncMessage",
-    "Term",
-    "Update",
-    "drop_unasked",
-    "iter_terms",
-    "make_push",
-    "respond",
-    "start_comparison",
-]

@@ -142,11 +142,17 @@ class Accumulator:
     def _add_to_tile(self, chunks: list[Chunk], span: slice, terms: Sequence[tuple[Addend, int]]) -> None:
         """Replace those `chunks` within the coordinates `span` that the terms change."""
         first = span.start // CHUNK_COORDINATES
-        stop = count_chunks(span.stop)
-        tile_terms = ((addend.get_tile(span), weight) for addend, weight in terms)
-        sums = _add_terms(chunks[first:stop], tile_terms)
+        sums: dict[int, ChunkValues] = {}  # The new values of each changed chunk, by its index in `chunks`.
+        for addend, weight in terms:
+            tile = addend.get_tile(span)
+            touched = [first + index for index in tile.touched_chunks()]
+            before = [sums[index] if index in sums else chunks[index].values for index in touched]
+            for index, old in zip(touched, before, strict=True):
+                if index not in sums:  # Chunks are immutable, so the first addition writes to a new array.
+                    sums[index] = np.empty_like(old)
+            tile.add_to(weight, before, [sums[index] for index in touched])
         for index, values in sums.items():
-            chunks[first + index] = self.make_chunk(values)
+            chunks[index] = self.make_chunk(values)
 
     def _check_term(self, term: tuple[Addend, int]) -> tuple[Addend, int]:
         addend, weight = term
@@ -197,17 +203,3 @@ class Accumulator:
 
     def __hash__(self) -> int:
         return hash(self.digest)
-
-
-def _add_terms(chunks: Sequence[Chunk], terms: Iterable[tuple[Addend, int]]) -> dict[int, ChunkValues]:
-    """Return the new values of those `chunks` that the terms touch, by index."""
-    sums: dict[int, ChunkValues] = {}
-    for addend, weight in terms:
-        touched = addend.touched_chunks()
-        before = [sums[index] if index in sums else chunks[index].values for index in touched]
-        for index, old in zip(touched, before, strict=True):
-            if index not in sums:  # Chunks are immutable, so the first addition writes to a new array.
-                sums[index] = np.empty_like(old)
-        after = [sums[index] for index in touched]
-        addend.add_to(weight, before, after)
-    return sums

@@ -51,14 +51,6 @@ class HistoryIndex(Protocol):
         """Return the locations of the records that have this key (see `list_keys`), on any page."""
 
 
-class _NoPages:
-    def read_page(self, page: BlobRef) -> Sequence[Record]:
-        raise KeyError(page)
-
-    def find(self, key: bytes) -> Iterable[Location]:
-        return ()
-
-
 @dataclass(frozen=True, eq=False)
 class History:
     """An immutable list of records. A record's *position* is its index in that list.
@@ -66,12 +58,12 @@ class History:
     Attributes:
         recent: The records after `pages`, which are in memory.
         pages: The full pages with which the history starts.
-        index: Knows the content of `pages`.
+        index: Knows the content of `pages`. Only a history without them may have none.
     """
 
     recent: tuple[Record, ...] = ()
     pages: tuple[BlobRef, ...] = ()
-    index: HistoryIndex = _NoPages()  # noqa: RUF009
+    index: HistoryIndex | None = None
 
     def __len__(self) -> int:
         return self._num_paged + len(self.recent)
@@ -92,6 +84,7 @@ class History:
     def get_page(self, number: int) -> Sequence[Record]:
         """Return the records on one page."""
         if number < len(self.pages):
+            assert self.index is not None
             return self.index.read_page(self.pages[number])
         start = number * PAGE_RECORDS - self._num_paged
         return self.recent[start : start + PAGE_RECORDS]
@@ -144,6 +137,7 @@ class History:
     def _find(self, key: bytes) -> list[int]:
         positions = list(self._recent_positions.get(key, ()))
         if self.pages:
+            assert self.index is not None
             for page, offset in self.index.find(key):
                 if page in self._page_numbers:
                     positions.append(self._page_numbers[page] * PAGE_RECORDS + offset)

@@ -29,7 +29,7 @@ MAX_EXEMPT = 256
 """A ban exempts at most this many unsealed updates, the oldest, so that a flood of them cannot inflate the roster."""
 
 MAX_SAMPLED = 16
-"""A history reset names this many of the updates that it removes, so that `audit` can tell if they count again."""
+"""A history reset names this many of the updates that it removes, so that nodes can tell if they count again."""
 
 
 class AddInvite(msgspec.Struct, frozen=True, tag=True):
@@ -118,10 +118,13 @@ def decide(records: RecordSet, action: Action) -> Draft:
         first = _find_positions(sealed, action.id)[0]
         rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
         return _draft_reset(records, effects, rolled_back, "rollback")
+    positions = []
     if isinstance(action, Retract):
         positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
-    else:
-        positions = _find_updates_of(sealed, effects.retracted_workers)
+    elif effects.retracted_workers:
+        for position, record, removal in sealed.iter_entries():
+            if removal is None and record.body.worker in effects.retracted_workers:
+                positions.append(position)
     if positions or effects.removed_sealers:
         return _draft_reset(records, effects, _remove(sealed, positions, "retracted"), "retraction")
 
@@ -293,14 +296,6 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
 def _make_manifest(body: ManifestBody, history: History) -> Manifest:
     body = replace(body, num_updates=len(history), pages=history.describe_pages(len(history)))
     return Manifest(SignedManifest(b"", body, b""), history)
-
-
-def _find_updates_of(manifest: Manifest, workers: frozenset[bytes]) -> list[int]:
-    """Return the positions of the sealed updates of these workers."""
-    if not workers:
-        return []
-    sealed = (entry for entry in manifest.iter_entries() if entry.removal is None)
-    return [entry.position for entry in sealed if entry.record.body.worker in workers]
 
 
 def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:

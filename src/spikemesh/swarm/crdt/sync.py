@@ -24,7 +24,7 @@ Whatever exceeds the size limits of a message is left out, and a later compariso
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 from blake3 import blake3
@@ -110,24 +110,24 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     records = replica.records
     is_level = message.roster_digest == records.roster.digest and message.rank == records.rank
     if not is_level or message.set_digest == records.digest:
-        decisions = _find_decisions_to_send(records, message)
+        # Decisions are few and rare, so the first node to notice a difference simply sends all of them.
+        decisions: tuple[bytes, ...] = ()
+        if message.roster_digest != records.roster.digest:
+            theirs = set(message.decisions)
+            decisions = tuple(decision.wire for decision in records.roster.signed if decision.wire not in theirs)
         manifest = records.manifest.signed.wire if message.rank < records.rank else b""
         if len(manifest) + sum(map(len, decisions)) > MAX_SIGNED_BYTES:
             manifest = b""  # The peer could not verify it without the decisions, so it is the one to wait.
         return msgspec.structs.replace(make_push(replica, is_full=is_full), decisions=decisions, manifest=manifest)
+
+    # Both nodes have the same decisions and manifest, so their tails differ.
     fingerprints, id_lists = _narrow_ranges(records, message.fingerprints)
     to_send = () if message.is_full else _find_records_to_send(records, message)
-    wanted = () if is_full else tuple(islice(_find_missing_ids(records, message), MAX_RECORDS))
+    their_ids = chain.from_iterable(message.id_lists.values())
+    missing_ids = (record_id for record_id in their_ids if record_id not in records.tail)
+    wanted = () if is_full else tuple(islice(missing_ids, MAX_RECORDS))
     push = make_push(replica, to_send, is_full=is_full)
     return msgspec.structs.replace(push, fingerprints=fingerprints, id_lists=id_lists, wanted=wanted)
-
-
-def _find_decisions_to_send(records: RecordSet, message: SyncMessage) -> tuple[bytes, ...]:
-    """Decisions are few and rare, so the first node to notice a difference simply sends all of them."""
-    if message.roster_digest == records.roster.digest:
-        return ()
-    theirs = set(message.decisions)
-    return tuple(decision.wire for decision in records.roster.signed if decision.wire not in theirs)
 
 
 def _narrow_ranges(
@@ -161,13 +161,6 @@ def drop_unasked(reply: SyncMessage, request: SyncMessage) -> SyncMessage:
         id_lists={prefix: ids for prefix, ids in reply.id_lists.items() if prefix in asked},
         wanted=reply.wanted if request.id_lists else (),
     )
-
-
-def _find_missing_ids(records: RecordSet, message: SyncMessage) -> Iterator[bytes]:
-    for their_ids in message.id_lists.values():
-        for record_id in their_ids:
-            if record_id not in records.tail:
-                yield record_id
 
 
 def _find_records_to_send(records: RecordSet, message: SyncMessage) -> Iterator[Record]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,17 +14,11 @@ from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import Genesis, Manifest, RecordSet
 from spikemesh.swarm.crdt.tallies import Tallies
 from spikemesh.swarm.ledger.pins import SumCheck
-from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY, ROSTER_KEY
+from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY, ROSTER_KEY, NodeStorage
+from spikemesh.swarm.store import StoreView
 
 TALLIES_KEY = "tallies"
 SUM_CHECK_KEY = "sum check"
-
-
-class Database(Protocol):
-    """A store, or a view of one."""
-
-    def get_value(self, key: str) -> bytes | None: ...
-    def records(self) -> list[bytes]: ...
 
 
 class SavedLedger(NamedTuple):
@@ -37,7 +31,7 @@ class SavedLedger(NamedTuple):
     sum_check: bytes
 
     @classmethod
-    def read(cls, database: Database) -> SavedLedger:
+    def read(cls, database: NodeStorage | StoreView) -> SavedLedger:
         return cls(
             roster=database.get_value(ROSTER_KEY) or b"",
             manifest=database.get_value(MANIFEST_KEY) or b"",

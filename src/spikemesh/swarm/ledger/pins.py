@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.crdt import Accumulator, Rank, Record, RecordSet, Replica, iter_terms
+from spikemesh.swarm.crdt import Accumulator, Rank, RecordSet, Replica, iter_terms
 from spikemesh.swarm.crdt.replica import DeltaLoader
 
 MAX_IN_FLIGHT_SHARE = 0.01
@@ -115,16 +115,12 @@ def _discards_updates(old: RecordSet, new: RecordSet, has_blob: Callable[[bytes]
     for record in old.iter_gained(new):
         if has_lost_most:
             return True
-        if _is_reversible(record, new, has_blob):
+        # The archive keeps a delta only while an update in the record set has it.
+        delta_hash = record.body.delta_hash
+        is_listed = record.id in new or new.find_by_delta(delta_hash) is not None
+        if is_listed and has_blob(delta_hash):
             continue
         if record.id not in old.unsealed:
             return True
         num_irreversible += 1
     return num_irreversible > MAX_IN_FLIGHT_SHARE * old.num_visible
-
-
-def _is_reversible(record: Record, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:
-    """The archive keeps a delta only while an update in the record set has it."""
-    delta_hash = record.body.delta_hash
-    is_listed = record.id in new or new.find_by_delta(delta_hash) is not None
-    return is_listed and has_blob(delta_hash)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
-from spikemesh.swarm.crdt import BlobRef, RecordSet, Replica
+from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import SumCheck
@@ -60,7 +60,10 @@ class Admin:
                 ledger.add_decisions([decision])
             else:
                 check_reset(before, ledger.sum_check, None if earlier is None else earlier.records, force=force)
-                chunks = self._store_sum(draft, earlier)
+                if earlier is None:
+                    chunks = ledger.seal(draft.records.manifest)
+                else:
+                    chunks = ledger.sums.store_chunks(earlier.accumulator)
                 restored = None if earlier is None else earlier.buffers
                 ledger.adopt(sign_draft(ledger, draft.records.manifest, chunks, self._key, restored), [decision])
         except (BlobMissing, StoreCorrupt) as error:
@@ -68,11 +71,6 @@ class Admin:
         except InvalidData as error:
             raise ModerationError(f"cannot sign the decision: {error}") from error
         return Change(before, ledger.records)
-
-    def _store_sum(self, draft: Draft, earlier: Replica | None) -> tuple[BlobRef, ...]:
-        if earlier is None:
-            return self._ledger.seal(draft.records.manifest)
-        return self._ledger.sums.store_chunks(earlier.accumulator)
 
 
 def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | None) -> Draft:

@@ -131,7 +131,12 @@ class GuestValidator:
                 verdict = self._check(body)
                 if verdict is None:
                     verdict = await self._download_and_judge(body, source)
-            self._remember(record, verdict)
+            self._verdicts[record.id] = verdict
+            if len(self._verdicts) > MAX_VERDICTS:
+                self._verdicts.popitem(last=False)
+            if verdict.state == "refused":
+                self.num_refused[body.signer] += 1
+                self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
             guest = body.signer.hex()
             text = f"{verdict.state} an update from guest {guest[:10]}"
             if verdict.reason:
@@ -149,14 +154,6 @@ class GuestValidator:
             self._queued_guests.discard(body.signer)
             self._queue_permits.release(has_priority=is_helpful)
             self._queue.task_done()
-
-    def _remember(self, record: Record, verdict: Verdict) -> None:
-        self._verdicts[record.id] = verdict
-        if len(self._verdicts) > MAX_VERDICTS:
-            self._verdicts.popitem(last=False)
-        if verdict.state == "refused":
-            self.num_refused[record.body.signer] += 1
-            self.num_refused = Counter(dict(self.num_refused.most_common(MAX_REFUSED_GUESTS)))
 
     def _check(self, body: Update) -> Verdict | None:
         """Return the verdict if it can be given without downloading the delta, or else None."""

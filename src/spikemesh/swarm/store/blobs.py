@@ -109,7 +109,16 @@ class BlobStore:
         path = self._path(digest)
         with _reading(path, digest):
             data = read_verified(path, digest)
-        return self._reread_or_quarantine(digest) if data is None else data
+        if data is not None:
+            return data
+
+        # Read it again under the lock, because another thread may have repaired the file since.
+        with self._lock, _reading(path, digest):
+            data = read_verified(path, digest)
+            if data is not None:
+                return data
+            self._set_aside(path)
+        raise StoreCorrupt(f"{path} is damaged, and was moved to {self._corrupt_folder}. Fetch it from a peer again.")
 
     def has(self, digest: bytes) -> bool:
         """Return whether the blob is stored durably. Its content is not verified."""
@@ -223,19 +232,6 @@ class BlobStore:
         self._unsynced.add(path.parent.name)
         self._sync_subfolder(path.parent)
 
-    def _reread_or_quarantine(self, digest: bytes) -> Blob:
-        """Reread a blob that failed its hash check, because another thread may have repaired the file since.
-
-        Return the data if the file is now intact. If not, move the file to `corrupt_folder` and raise `StoreCorrupt`.
-        """
-        path = self._path(digest)
-        with self._lock, _reading(path, digest):
-            data = read_verified(path, digest)
-            if data is not None:
-                return data
-            self._set_aside(path)
-        raise StoreCorrupt(f"{path} is damaged, and was moved to {self._corrupt_folder}. Fetch it from a peer again.")
-
     def _set_aside(self, path: Path) -> None:
         self._scan(path.parent)
         num_bytes = path.stat().st_size
@@ -250,21 +246,17 @@ def read_verified(path: Path, digest: bytes) -> Blob | None:
         OSError: The file cannot be read for another reason.
     """
     try:
-        return _read_if_intact(path, digest)
+        with path.open("rb") as file:
+            if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
+                data = file.read()
+                return data if blake3(data).digest() == digest else None
+            # Hashing the memory map instead would make the whole file count as resident memory.
+            is_intact = hashlib.file_digest(file, blake3).digest() == digest  # type: ignore[arg-type]
+            return map_file(file.fileno()) if is_intact else None
     except OSError as error:
         if error.errno == errno.EIO:
             return None
         raise
-
-
-def _read_if_intact(path: Path, digest: bytes) -> Blob | None:
-    with path.open("rb") as file:
-        if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
-            data = file.read()
-            return data if blake3(data).digest() == digest else None
-        # Hashing the memory map instead would make the whole file count as resident memory.
-        is_intact = hashlib.file_digest(file, blake3).digest() == digest  # type: ignore[arg-type]
-        return map_file(file.fileno()) if is_intact else None
 
 
 def get_blob_path(folder: Path, digest: bytes) -> Path:

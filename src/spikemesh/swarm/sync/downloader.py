@@ -55,7 +55,7 @@ Source = PeerAddress | BlobSource
 
 
 def describe_source(source: Source) -> str:
-    """Return a peer's key in hex or a bucket's URL, for `Event.peer`."""
+    """Return a peer's key in hex or a bucket's URL, for the field `peer` of a notice."""
     return source.id.hex() if isinstance(source, PeerAddress) else str(source)
 
 
@@ -144,7 +144,14 @@ class Downloader:
         Raises:
             TransportError: Nobody delivered the blob.
         """
-        peers, stores = self._list_sources(sources, ask_others)
+        peers = [source for source in sources if isinstance(source, PeerAddress)]
+        stores = [source for source in sources if not isinstance(source, PeerAddress)]
+        if ask_others:
+            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
+            stores += self.buckets
+        peers = list({peer.id: peer for peer in peers}.values())  # Ask each source only once.
+        stores = list(dict.fromkeys(stores))
+
         if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
             self.downlink.slow_peers.clear()
         from_peers = partial(
@@ -174,16 +181,6 @@ class Downloader:
             except TransportError as error:
                 errors.append(error)
         raise errors[0]
-
-    def _list_sources(self, sources: Sequence[Source], ask_others: bool) -> tuple[list[PeerAddress], list[BlobSource]]:
-        """Return the peers and the other sources to ask for a blob, each in order and without duplicates."""
-        peers = [source for source in sources if isinstance(source, PeerAddress)]
-        stores = [source for source in sources if not isinstance(source, PeerAddress)]
-        if ask_others:
-            peers += self._peers.sample(MAX_OTHER_SOURCES, exclude=peers[0].id if peers else b"")
-            stores += self.buckets
-        peers_by_id = {peer.id: peer for peer in peers}
-        return list(peers_by_id.values()), list(dict.fromkeys(stores))
 
 
 def _compute_hash(blob: Blob) -> bytes:

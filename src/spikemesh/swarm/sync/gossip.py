@@ -21,12 +21,12 @@ import msgspec
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict
+from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict, Welcome
 from spikemesh.swarm.codec.decisions import count_roster_bytes
 from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import Peer, PeerTable, to_peer_address
-from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, greet
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
 from spikemesh.swarm.transport import FairSemaphore, PeerAddress, Transport
 
 MAX_TURNS = 64
@@ -136,21 +136,16 @@ class GossipBackend:
             sealer = self._peers.get(key)
             if sealer is None or not (sealer.is_reachable or sealer.is_due(self._clock.monotonic_s())):
                 continue
-            verdict = await self._submit_to(sealer, record)
-            if verdict is not None:
-                return verdict
+            try:
+                verdict = await call_peer(self._transport, sealer.address, Submission(record=record.wire), Verdict)
+            except (PeerUnreachable, InvalidData) as error:
+                if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
+                    await self.greet(sealer.address)
+                continue
+            if verdict.state == "accepted":
+                await self.exchange(sealer)
+            return verdict
         return None
-
-    async def _submit_to(self, sealer: Peer, record: Record) -> Verdict | None:
-        try:
-            verdict = await call_peer(self._transport, sealer.address, Submission(record=record.wire), Verdict)
-        except (PeerUnreachable, InvalidData) as error:
-            if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
-                await self.greet(sealer.address)
-            return None
-        if verdict.state == "accepted":
-            await self.exchange(sealer)
-        return verdict
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -246,7 +241,7 @@ class GossipBackend:
         peer = self._peers.get(address.id)
         num_greetings = 0 if peer is None else peer.num_greetings
         try:
-            welcome = await greet(self._transport, address, self.make_hello(), timeout_s)
+            welcome = await call_peer(self._transport, address, self.make_hello(), Welcome, timeout_s)
         except (PeerUnreachable, InvalidData) as error:
             self._events.emit(
                 Notice.failure(Code.GREETING_FAILED, "greet a peer", error, level="debug", peer=address.id.hex())

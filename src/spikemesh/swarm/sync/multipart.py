@@ -17,7 +17,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from blake3 import blake3
 
@@ -43,16 +43,8 @@ MIN_DISK_BYTES_PER_S = 20_000_000
 """The slowest rate at which a peer is expected to read a blob in order to list its parts."""
 
 
-class PartCache(Protocol):
-    """Stores the parts of incomplete blobs by their hash."""
-
-    async def get(self, digest: bytes) -> bytes | None: ...
-    async def add(self, digest: bytes, data: bytes) -> None: ...
-    async def discard(self, digest: bytes) -> None: ...
-
-
 class MemoryPartCache:
-    """A `PartCache` in memory. It evicts the oldest parts when it exceeds `max_bytes`."""
+    """Keeps the parts of incomplete blobs in memory, by hash. It evicts the oldest when it exceeds `max_bytes`."""
 
     def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:
         self._max_bytes = max_bytes
@@ -75,7 +67,7 @@ class MemoryPartCache:
 
 
 class DiskPartCache:
-    """A `PartCache` on disk, which lets a download resume after a crash.
+    """Keeps the parts of an incomplete blob on disk, which lets a download resume after a crash.
 
     `discard` does nothing, because the parts are still needed if the node crashes before it has saved the assembled
     blob. Call `clear` to delete them after the blob is saved.
@@ -110,6 +102,9 @@ class DiskPartCache:
     def _delete_all(self) -> None:
         for digest in [*self._pieces.hashes()]:
             self._pieces.delete(digest)
+
+
+PartCache = MemoryPartCache | DiskPartCache
 
 
 async def wait_for_batch(tasks: Iterable[asyncio.Task[Result]]) -> set[asyncio.Task[Result]]:
@@ -195,21 +190,31 @@ class MultipartDownload:
 
     async def _fetch_from_group(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bool:
         """Download from `peers`, which all sent the part list `hashes`. Return whether the buffer holds the blob."""
-        if not await self._fetch_parts(hashes, peers):
+        # Copy the cached parts into the buffer, and download the others until all peers have failed.
+        missing = []
+        for index, part_hash in enumerate(hashes):
+            data = await self._cache.get(part_hash)
+            if data is None or len(data) != self._get_part_bytes(index):
+                missing.append(index)
+            else:
+                self._buffer.write(index * PART_BYTES, data)
+        active = {peer.id: peer for peer in peers}
+        while active and missing:
+            missing = await self._download_from_all(active, hashes, missing)
+        if missing:
             return False
-        if await self._compute_digest() != self._digest:
+
+        # Each part matches the list, but only the hash of the whole blob shows that the list was not forged.
+        state = blake3()
+        for offset in range(0, self._num_bytes, PART_BYTES):
+            state.update(self._buffer.read(offset, PART_BYTES))
+            await asyncio.sleep(0)  # Hashing gigabytes at once would block the event loop.
+        if state.digest() != self._digest:
             self._errors.append(InvalidData(f"{len(peers)} peers sent wrong part hashes for the blob"))
             return False
         for part_hash in hashes:
             await self._cache.discard(part_hash)
         return True
-
-    async def _compute_digest(self) -> bytes:
-        state = blake3()
-        for offset in range(0, self._num_bytes, PART_BYTES):
-            state.update(self._buffer.read(offset, PART_BYTES))
-            await asyncio.sleep(0)  # Hashing gigabytes at once would block the event loop.
-        return state.digest()
 
     async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
         num_parts = (self._num_bytes + PART_BYTES - 1) // PART_BYTES
@@ -224,25 +229,6 @@ class MultipartDownload:
             self._errors.append(error)
             return None
         return reply.hashes
-
-    async def _fetch_parts(self, hashes: tuple[bytes, ...], peers: list[PeerAddress]) -> bool:
-        """Fill the buffer with all parts. Return False if all `peers` fail while parts are still missing."""
-        missing = await self._load_cached_parts(hashes)
-        active = {peer.id: peer for peer in peers}
-        while active and missing:
-            missing = await self._download_from_all(active, hashes, missing)
-        return not missing
-
-    async def _load_cached_parts(self, hashes: tuple[bytes, ...]) -> list[int]:
-        """Copy the cached parts into the buffer, and return the indices of the others."""
-        missing = []
-        for index, part_hash in enumerate(hashes):
-            data = await self._cache.get(part_hash)
-            if data is None or len(data) != self._get_part_bytes(index):
-                missing.append(index)
-            else:
-                self._buffer.write(index * PART_BYTES, data)
-        return missing
 
     async def _download_from_all(
         self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]

@@ -98,7 +98,11 @@ class Repair:
         # Look for damage in the next few blobs and in the index.
         await context.offload(self._scrub)
         await context.offload(self._check_index)
-        self._report_rebuilt_index()
+        num_rebuilds = ledger.index.num_rebuilds
+        if num_rebuilds > self._num_reported_rebuilds:
+            index_path = (ledger.store.folder or Path()) / INDEX_NAME
+            context.events.emit(describe_damaged_file(index_path, "It has been rebuilt"))
+        self._num_reported_rebuilds = num_rebuilds
         await context.admission.change(ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
 
         # Find out what is lost, and rebuild what needs no download.
@@ -139,13 +143,6 @@ class Repair:
             self._next_page = (self._next_page + 1) % len(pages)
             with contextlib.suppress(BlobMissing, StoreCorrupt):  # A lost page is reported like any other blob.
                 self._ledger.index.verify_page(pages[self._next_page])
-
-    def _report_rebuilt_index(self) -> None:
-        num_rebuilds = self._ledger.index.num_rebuilds
-        folder = self._ledger.store.folder or Path()
-        if num_rebuilds > self._num_reported_rebuilds:
-            self._context.events.emit(describe_damaged_file(folder / INDEX_NAME, "It has been rebuilt"))
-        self._num_reported_rebuilds = num_rebuilds
 
     def _scrub(self) -> None:
         """Read the next few blobs. That is all it takes, because reading moves a damaged blob out of the store."""

@@ -10,10 +10,8 @@ from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
     GenesisReply,
     GetGenesis,
-    Hello,
     Message,
     Refusal,
-    Welcome,
     compute_run_id,
     decode_genesis,
     decode_message,
@@ -68,11 +66,6 @@ async def call_peer(
     if not isinstance(reply, expected):
         raise InvalidData(f"peer {peer} replied with {type(reply).__name__}, expected {expected.__name__}")
     return reply
-
-
-async def greet(transport: Transport, peer: PeerAddress, hello: Hello, timeout_s: float = REQUEST_TIMEOUT_S) -> Welcome:
-    """Introduce this node to a peer. The reply lists some of the other peers in the run."""
-    return await call_peer(transport, peer, hello, Welcome, timeout_s)
 
 
 async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:

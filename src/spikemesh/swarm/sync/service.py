@@ -34,7 +34,7 @@ from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
 from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
-from spikemesh.swarm.transport import Handler, MemberCheck, PeerAddress
+from spikemesh.swarm.transport import Handler, MemberCheck
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -118,18 +118,15 @@ class Service:
             case GetGenesis():
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
             case Submission():
-                return self._submit(peer_id, message)
+                validator = self._context.validator
+                peer = self._peers.get(peer_id)
+                if validator is None or not validator.is_active:
+                    return Refusal(reason="not sealer", text="this node does not validate the updates of guests")
+                if peer is None:
+                    return Refusal(reason="unknown peer", text="send a Hello message first")
+                return validator.submit(message.record, peer.address)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
-
-    def _submit(self, peer_id: bytes, submission: Submission) -> Message:
-        validator = self._context.validator
-        peer = self._peers.get(peer_id)
-        if validator is None or not validator.is_active:
-            return Refusal(reason="not sealer", text="this node does not validate the updates of guests")
-        if peer is None:
-            return Refusal(reason="unknown peer", text="send a Hello message first")
-        return validator.submit(submission.record, peer.address)
 
     def _refuse_other_run(self) -> Refusal:
         return Refusal(reason="run", text=f"this node belongs to run {self._ledger.run_id.hex()[:8]}")
@@ -140,7 +137,12 @@ class Service:
         if hello.address.id != peer_id:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
-        neighbors += self._list_sealers(exclude={peer_id, *(address.id for address in neighbors)})
+        # Always list the first few sealers, so that guests can find one.
+        listed = {peer_id, *(address.id for address in neighbors)}
+        for key in self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]:
+            sealer = self._peers.get(key)
+            if key not in listed and sealer is not None and sealer.own_address is not None:
+                neighbors.append(sealer.own_address)
         self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
         return Welcome(
@@ -151,12 +153,6 @@ class Service:
             is_training=own.is_training,
             proof=own.proof,
         )
-
-    def _list_sealers(self, exclude: set[bytes]) -> list[PeerAddress]:
-        """Return the addresses of the first sealers, which every `Welcome` lists so that guests can find one."""
-        keys = self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]
-        peers = (self._peers.get(key) for key in keys if key not in exclude)
-        return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]
 
     def _read_part(self, request: GetBlob) -> Message:
         length = min(request.length, MAX_PART_BYTES)
@@ -179,15 +175,12 @@ class Service:
             except BlobMissing:
                 return _refuse_missing(digest)
             if len(part_list.hashes) > 1:
-                self._cache_part_list(digest, part_list)
+                self._part_lists[digest] = part_list
+                self._num_cached_hashes += len(part_list.hashes)
+            while self._num_cached_hashes > MAX_CACHED_PART_HASHES:
+                oldest = self._part_lists.pop(next(iter(self._part_lists)))
+                self._num_cached_hashes -= len(oldest.hashes)
             return part_list
-
-    def _cache_part_list(self, digest: bytes, part_list: PartHashes) -> None:
-        self._part_lists[digest] = part_list
-        self._num_cached_hashes += len(part_list.hashes)
-        while self._num_cached_hashes > MAX_CACHED_PART_HASHES:
-            oldest = self._part_lists.pop(next(iter(self._part_lists)))
-            self._num_cached_hashes -= len(oldest.hashes)
 
     def _hash_parts(self, digest: bytes) -> PartHashes:
         blobs = self._ledger.store.blobs

@@ -4,6 +4,10 @@
 object store. `RateLimiter` caps the upload rate.
 """
 
+# Other packages import the following names from here.
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
 from spikemesh.swarm.transport.base import (
     Handler,
     Limits,
@@ -15,15 +19,3 @@ from spikemesh.swarm.transport.base import (
 )
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 from spikemesh.swarm.transport.semaphore import FairSemaphore
-
-__all__ = [
-    "FairSemaphore",
-    "Handler",
-    "Limits",
-    "MemberCheck",
-    "PeerAddress",
-    "RateLimiter",
-    "Route",
-    "Transport",
-    "TransportStatistics",
-]

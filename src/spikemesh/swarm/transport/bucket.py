@@ -128,10 +128,13 @@ class _FsspecStore:
         if hasattr(self._fs, "call_s3"):
             yield from self._list_s3_page(folder, after, limit)
             return
-        listing = self._fs.ls(f"{self._root}/{folder}", detail=True)
-        entries = map(_parse_listing_item, listing)
-        remaining = ((name, num_bytes) for name, num_bytes in entries if name > after and is_object_name(name))
-        yield from heapq.nsmallest(limit, remaining)
+        entries = []
+        for item in self._fs.ls(f"{self._root}/{folder}", detail=True):
+            _, _, name = str(item["name"]).rstrip("/").rpartition("/")
+            num_bytes = int(item["size"] or 0) if item["type"] == "file" else 0
+            if name > after and is_object_name(name):
+                entries.append((name, num_bytes))
+        yield from heapq.nsmallest(limit, entries)
 
     def get(self, name: str, offset: int, length: int) -> bytes:
         try:
@@ -167,12 +170,3 @@ class _FsspecStore:
             name = key.removeprefix(prefix)
             if name > after and is_object_name(name):
                 yield name, num_bytes
-
-
-def _parse_listing_item(item: dict[str, Any]) -> tuple[str, int]:
-    """Return the name and size in bytes of an item of an fsspec listing. A subfolder has size 0."""
-    path = str(item["name"]).rstrip("/")
-    _, _, name = path.rpartition("/")
-    if item["type"] != "file":
-        return name, 0
-    return name, int(item["size"] or 0)

@@ -236,7 +236,10 @@ class Connection:
             if kind != FrameKind.REQUEST:
                 return
             if num_bytes > self._limits.max_request_bytes:
-                await self._refuse_too_large(stream)
+                # Tell the peer the largest request size that this node accepts, and stop its upload.
+                await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
+                await stream.send().finish()
+                await stream.recv().stop(STREAM_ABORTED)
                 done = True
             elif is_member:
                 done = await self._serve_member(stream, num_bytes, dispatcher)
@@ -277,12 +280,6 @@ class Connection:
         charge(len(body))
         await self._send_reply(stream, kind, body)
         return True
-
-    async def _refuse_too_large(self, stream: Any) -> None:
-        """Tell the peer the largest request size that this node accepts, and stop its upload."""
-        await stream.send().write_all(HEADER.pack(FrameKind.TOO_LARGE, self._limits.max_request_bytes))
-        await stream.send().finish()
-        await stream.recv().stop(STREAM_ABORTED)
 
     async def _handle(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> tuple[FrameKind, bytes] | None:
         """Run the handler and return its reply. If the peer aborts first, cancel the handler and return None."""

@@ -110,7 +110,15 @@ class Dialer:
             for task in attempts:
                 task.cancel()
                 task.add_done_callback(lambda ended: _close_unless(ended, winner))
-        raise self._explain(peer, errors) from errors[0]
+
+        if any(NO_COMMON_PROTOCOL in repr(error) for error in errors):
+            raise OtherProtocol(
+                f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
+                "run uses."
+            ) from errors[0]
+        if any(isinstance(error, TimeoutError) for error in errors):
+            raise PeerUnreachable(f"peer {peer} did not accept a connection within {self.timeout_s:g} s") from errors[0]
+        raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from errors[0]
 
     async def _connect_directly(self, peer: PeerAddress) -> Any:
         peer_id = EndpointId.from_bytes(peer.id)
@@ -125,16 +133,6 @@ class Dialer:
         """Connect through a relay. iroh then looks for a direct path by itself."""
         await asyncio.sleep(delay_s)
         return await self.endpoint.connect(EndpointAddr(EndpointId.from_bytes(peer.id), relay_url, []), ALPN)
-
-    def _explain(self, peer: PeerAddress, errors: Sequence[Exception]) -> PeerUnreachable:
-        if any(NO_COMMON_PROTOCOL in repr(error) for error in errors):
-            return OtherProtocol(
-                f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
-                "run uses."
-            )
-        if any(isinstance(error, TimeoutError) for error in errors):
-            return PeerUnreachable(f"peer {peer} did not accept a connection within {self.timeout_s:g} s")
-        return PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.")
 
 
 def _close_unless(attempt: asyncio.Future[Any], winner: Any) -> None:

@@ -90,7 +90,11 @@ def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
         port_number = int(port)
     except ValueError:
         raise ValueError(f"bind must be ip:port, such as 127.0.0.1:0, got {bind!r}") from None
-    second_socket = _choose_second_socket(ip)
+    second_socket = None
+    if ip.version == 6:
+        second_socket = "127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0"
+    elif ip.is_loopback:
+        second_socket = "[::1]:0"
     candidates = []
     for candidate_port in dict.fromkeys([port_number or last_port, port_number]):
         socket = f"{host}:{candidate_port}"
@@ -98,10 +102,3 @@ def _list_bind_candidates(bind: str, last_port: int) -> list[list[str]]:
             candidates.append([socket, second_socket])
         candidates.append([socket])
     return candidates
-
-
-def _choose_second_socket(ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str | None:
-    """Return the address to bind for the IP version that `ip` does not have, if any."""
-    if ip.version == 6:
-        return "127.0.0.1:0" if ip.is_loopback else "0.0.0.0:0"
-    return "[::1]:0" if ip.is_loopback else None

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm.crdt import Guest, Record
-from spikemesh.swarm.crdt.audit import RemovalLost, ResetPending, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
@@ -145,19 +145,19 @@ def check_reports(oracle: Oracle, node: Node) -> list[str]:
     """Check that a node reports each command that has not had its full effect. Return the names of the findings."""
     view = View.copy(node.ledger.replica)
     findings = list(audit(node.ledger.records))
-    names = [type(finding).__name__ for finding in findings]
-    if any(isinstance(finding, ResetPending) for finding in findings):
+    names = [finding.finding.title().replace("_", "") for finding in findings]
+    if any(finding.finding == "reset_pending" for finding in findings):
         return names
 
     lineage = oracle.list_lineage(view.reset)
     lost = [effect.reset for decision, effect in oracle.effects.items() if effect.reset and decision not in lineage]
     is_undone = any(set(reset.newly_removed[:MAX_SAMPLED]).intersection(view.counting) for reset in lost)
-    is_reported = any(isinstance(finding, RemovalLost) for finding in findings)
+    is_reported = any(finding.finding == "removal_lost" for finding in findings)
     expect(is_reported == is_undone, "invariant 6: a lost retraction or rollback is not reported correctly")
 
     membership = oracle.get_membership(view.decisions)
     remaining = membership.named - membership.sealers - oracle.effects[view.reset].removed_sealers
-    reported = {bytes.fromhex(finding.key) for finding in findings if isinstance(finding, SealerNotRemoved)}
+    reported = {bytes.fromhex(finding.key) for finding in findings if finding.finding == "sealer_not_removed"}
     expect(reported == remaining, "invariant 6: a lost removal of a sealer is not reported correctly")
     return names
 

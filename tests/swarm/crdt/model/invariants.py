@@ -10,8 +10,9 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
 
+from spikemesh.run.monitor.audit import audit
+from spikemesh.run.monitor.statistics import AuditFinding
 from spikemesh.swarm.crdt import Proof
-from spikemesh.swarm.crdt.audit import Finding, RemovalLost, ResetPending, SealedAfterBan, SealerNotRemoved, audit
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from tests.swarm.crdt.builders import GENESIS
 from tests.swarm.crdt.model.node import Folder
@@ -58,12 +59,12 @@ class Change:
         return [self.works[record_id] for record_id in self.folder.records.unsealed]
 
     @cached_property
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[AuditFinding]:
         return list(audit(self.folder.records))
 
     @property
     def is_reset_pending(self) -> bool:
-        return any(isinstance(finding, ResetPending) for finding in self.findings)
+        return any(finding.finding == "reset_pending" for finding in self.findings)
 
 
 def check_change(change: Change) -> None:
@@ -182,14 +183,14 @@ def _check_reports(change: Change) -> None:
         return
 
     remaining = rules.named - rules.sealers - reset.removed_sealers
-    reported = {bytes.fromhex(finding.key) for finding in change.findings if isinstance(finding, SealerNotRemoved)}
+    reported = {bytes.fromhex(finding.key) for finding in change.findings if finding.finding == "sealer_not_removed"}
     require(reported == remaining, 8, "the report of sealers whose removal has lost is wrong")
 
     if all(ancestor in rules.resets for ancestor in reset.lineage):
         losers = [other for other in rules.resets if other not in reset.lineage]
         undone = [other for other in losers if not other.dropped.isdisjoint(change.visible)]
         num_certain = sum(len(other.dropped) <= MAX_SAMPLED for other in undone)
-        num_reported = sum(isinstance(finding, RemovalLost) for finding in change.findings)
+        num_reported = sum(finding.finding == "removal_lost" for finding in change.findings)
         require(num_certain <= num_reported <= len(undone), 6, "the report of lost retractions and rollbacks is wrong")
 
 
@@ -199,7 +200,7 @@ def _check_late_updates_are_reported(change: Change) -> None:
     rules = change.view.rules
     history = change.seal.history
     last_positions = {work.worker: position for position, work in enumerate(history) if work.id in change.visible}
-    reported = {finding.key for finding in change.findings if isinstance(finding, SealedAfterBan)}
+    reported = {finding.key for finding in change.findings if finding.finding == "sealed_after_ban"}
     for key, position in last_positions.items():
         work = history[position]
         is_excluded = key in rules.banned if work.is_guest else not rules.is_welcome(work)

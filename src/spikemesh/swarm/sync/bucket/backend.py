@@ -25,7 +25,7 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.decisions import BucketDecisions
 from spikemesh.swarm.sync.bucket.guests import BucketInbox
 from spikemesh.swarm.sync.bucket.manifests import BucketManifests
-from spikemesh.swarm.sync.bucket.records import RecordDownloader, RecordFolder
+from spikemesh.swarm.sync.bucket.records import BucketRecords
 from spikemesh.swarm.sync.bucket.repair import BucketRepair
 from spikemesh.utils.files.scratch import Blob
 
@@ -54,8 +54,7 @@ class BucketBackend:
         self._config = config or BucketConfig()
 
         self._blobs = BucketBlobs(context, client)
-        self._records = RecordFolder(context, client, self._blobs)
-        self._downloader = RecordDownloader(context, client, self._blobs, rng)
+        self._records = BucketRecords(context, client, self._blobs, rng)
         self._decisions = BucketDecisions(context, client)
         self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
         self._inbox = BucketInbox(context, client, rng)
@@ -89,7 +88,7 @@ class BucketBackend:
 
     @property
     def num_downloaded(self) -> int:
-        return self._downloader.num_downloaded
+        return self._records.num_downloaded
 
     def announce(self, records: Sequence[Record]) -> None:
         """Trigger an upload of this node's own records without waiting for the next poll."""
@@ -98,7 +97,7 @@ class BucketBackend:
     def announce_switch(self) -> None:
         """Trigger an upload, and read the skipped records again, because they may count now."""
         self._manifests.follow_roster()
-        self._downloader.retry_all()
+        self._records.retry_all()
         self._is_upload_due.set()
 
     def has_delivered(self, records: RecordSet) -> bool:
@@ -168,7 +167,7 @@ class BucketBackend:
             wait_s = self._config.period_s if had_activity else min(2 * wait_s, self._config.max_period_s)
 
     def _count_activity(self) -> int:
-        return self._records.num_uploaded + self._downloader.num_downloaded + self._inbox.num_seen
+        return self._records.num_uploaded + self._records.num_downloaded + self._inbox.num_seen
 
     async def _poll(self, upload_all: bool) -> None:
         await self._download()
@@ -190,8 +189,7 @@ class BucketBackend:
         # next listing forgets these records, so that this node does not upload the deltas again.
         records = self._context.ledger.records
         self._records.remember_deltas(records, has_manifest=self._manifests.has_delivered(records.rank))
-        new_ids = await self._records.refresh()
-        await self._downloader.download(new_ids, self)
+        await self._records.download(self)
 
     async def _upload(self, upload_all: bool) -> None:
         if not self._has_checked_genesis:

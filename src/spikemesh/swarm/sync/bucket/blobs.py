@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from spikemesh.swarm.crdt import BlobRef
 from spikemesh.swarm.sync.backend import NodeContext
-from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable, describe_damaged_object
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 from spikemesh.utils.files.scratch import Blob
 
@@ -74,4 +74,4 @@ class BucketBlobs:
     async def upload_unless_intact(self, ref: BlobRef) -> bool:
         """Read a blob in the bucket, and upload it if it is unusable. Return whether the bucket has it now."""
         condition = await self._client.verify(name_by_hash(Folder.BLOBS, ref.hash), ref)
-        return condition is Condition.INTACT or await self.upload(ref.hash)
+        return condition == "intact" or await self.upload(ref.hash)

@@ -6,10 +6,9 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from blake3 import blake3
 
@@ -24,6 +23,9 @@ from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.swarm.transport import RateLimiter
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, Scratch
 
+if TYPE_CHECKING:
+    from spikemesh.swarm.transport.bucket import Bucket  # It imports fsspec, which most nodes do not need.
+
 Result = TypeVar("Result")
 
 PAGE_NAMES = 1000
@@ -36,12 +38,8 @@ RANGE_BYTES = 16 << 20
 _HASH = re.compile(r"[0-9a-f]{64}")
 
 
-class Condition(Enum):
-    """The result of verifying an object. Each value completes the sentence "The object is ..."."""
-
-    INTACT = "intact"
-    MISSING = "missing"
-    DAMAGED = "damaged"
+Condition = Literal["intact", "missing", "damaged"]
+"""The result of verifying an object. Each value completes the sentence "The object is ..."."""
 
 
 class ObjectUnusable(TransportError):
@@ -53,22 +51,6 @@ class ObjectUnusable(TransportError):
         self.reason = reason
 
 
-class ObjectStore(Protocol):
-    """The blocking object storage API that `transport.bucket.Bucket` implements.
-
-    `list_page` returns `(name, size in bytes)` for up to `limit` entries of `folder`, in name order. To get the next
-    page, pass the last name as `after`. `get` returns None if the object does not exist.
-    """
-
-    url: str
-
-    def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]: ...
-    def get(self, name: str, *, max_bytes: int) -> bytes | None: ...
-    def read_range(self, name: str, offset: int, length: int) -> bytes: ...
-    def put(self, name: str, data: Blob) -> None: ...
-    def delete(self, name: str) -> None: ...
-
-
 def describe_damaged_object(url: str, reason: str) -> Notice:
     """Return the event for an unusable object in a bucket, which this node cannot repair."""
     hint = "Ask a member that is up to date to start its node, which repairs the bucket."
@@ -76,14 +58,14 @@ def describe_damaged_object(url: str, reason: str) -> Notice:
 
 
 class BucketClient:
-    """Runs each `ObjectStore` call in a background thread with a timeout, so a hanging store cannot block the node.
+    """Runs each call of a `Bucket` in a background thread with a timeout, so a hanging store cannot block the node.
 
     Large downloads are buffered in `scratch_folder` (see `Scratch`).
     """
 
     def __init__(
         self,
-        objects: ObjectStore,
+        objects: Bucket,
         offload: Offload,
         rate_limiter: RateLimiter | None = None,
         scratch_folder: Path | None = None,
@@ -159,11 +141,11 @@ class BucketClient:
             length = RANGE_BYTES if remaining_bytes > RANGE_BYTES else remaining_bytes + 1
             data = await self.read_range(name, offset, length)
             if offset == 0 and not data:
-                return Condition.MISSING
+                return "missing"
             if len(data) != min(length, remaining_bytes):
-                return Condition.DAMAGED
+                return "damaged"
             await self._offload(hasher.update, data)
-        return Condition.INTACT if hasher.digest() == ref.hash else Condition.DAMAGED
+        return "intact" if hasher.digest() == ref.hash else "damaged"
 
     async def get_verified(self, name: str, digest: bytes, max_bytes: int) -> bytes | None:
         """Return an object with this hash, or None if it is missing. Raise `ObjectUnusable` if it is damaged."""
@@ -177,7 +159,7 @@ class BucketClient:
 
     async def _check_hash(self, name: str, data: Blob, digest: bytes) -> None:
         if await self._offload(lambda: blake3(data).digest()) != digest:
-            raise ObjectUnusable(self.locate(name), Condition.DAMAGED.value)
+            raise ObjectUnusable(self.locate(name), "damaged")
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a blob from `blobs/`. If it is missing or damaged, request it and raise `ObjectUnusable`."""
@@ -194,7 +176,7 @@ class BucketClient:
         else:
             data = await self._download_in_ranges(name, ref)
         if data is None:
-            raise ObjectUnusable(self.locate(name), Condition.MISSING.value)
+            raise ObjectUnusable(self.locate(name), "missing")
         if len(data) != ref.num_bytes:
             raise TransportError(f"{self.locate(name)} has {len(data)} bytes instead of {ref.num_bytes}")
         return data
@@ -207,7 +189,7 @@ class BucketClient:
             if offset == 0 and not data:
                 return None
             if len(data) != length:
-                raise ObjectUnusable(self.locate(name), Condition.DAMAGED.value)
+                raise ObjectUnusable(self.locate(name), "damaged")
             await self._offload(buffer.write, offset, data)
         blob = buffer.view(0, ref.num_bytes)
         await self._check_hash(name, blob, ref.hash)

@@ -61,14 +61,11 @@ class BucketDecisions:
             num_unusable += 1
             if num_unusable == MAX_UNUSABLE_READS:
                 break
-        if wires:
-            await self._admit(wires)
-
-    async def _admit(self, wires: list[bytes]) -> None:
-        """Add valid decisions. If the roster has no room for them, the poll must still go on to the records."""
+        if not wires:
+            return
         try:
             await self._context.admission.admit_decisions(wires)
-        except InvalidData as error:
+        except InvalidData as error:  # The roster has no room for them, but the poll must still go on to the records.
             action = "apply the admin's decisions"
             self._context.events.emit(Notice.failure(Code.DECISIONS_NOT_APPLIED, action, error, url=str(self._client)))
             for wire in wires:

@@ -62,7 +62,9 @@ class BucketInbox:
         if verdict is not None:
             return verdict
         if self._num_checks % CHECKS_PER_UPLOAD == 0:
-            await self._upload_submission(record)
+            delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
+            await self._client.put(name_by_hash(Folder.SUBMITTED_DELTAS, record.body.delta_hash), delta)
+            await self._client.put(name_by_hash(Folder.SUBMISSIONS, record.id), record.wire)
         self._num_checks += 1
         return pending
 
@@ -76,12 +78,6 @@ class BucketInbox:
             self._report("use a verdict", f"{self._client.locate(name)} is damaged ({error})")
             return None
         return message if isinstance(message, Verdict) and message.state != "pending" else None
-
-    async def _upload_submission(self, record: Record) -> None:
-        context = self._context
-        delta = await context.offload(context.ledger.store.blobs.get, record.body.delta_hash)
-        await self._client.put(name_by_hash(Folder.SUBMITTED_DELTAS, record.body.delta_hash), delta)
-        await self._client.put(name_by_hash(Folder.SUBMISSIONS, record.id), record.wire)
 
     async def serve(self) -> None:
         """On a sealer, pass submissions to the validator, and upload the verdicts that are final."""
@@ -106,7 +102,9 @@ class BucketInbox:
             return
         if wire is None:
             return
-        delta_hash = self._find_delta_hash(wire)
+        delta_hash = None
+        with contextlib.suppress(InvalidData):  # The validator refuses a malformed record.
+            delta_hash = decode_stored_record(wire, run_id=self._context.ledger.run_id).body.delta_hash
         if delta_hash in missing_deltas:
             await self._drop(name)
             return
@@ -126,11 +124,6 @@ class BucketInbox:
     def _report(self, action: str, reason: str) -> None:
         event = Notice.failure(Code.BUCKET_SUBMISSION_FAILED, action, reason, level="debug", url=str(self))
         self._context.events.emit(event)
-
-    def _find_delta_hash(self, wire: bytes) -> bytes | None:
-        with contextlib.suppress(InvalidData):
-            return decode_stored_record(wire, run_id=self._context.ledger.run_id).body.delta_hash
-        return None
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""

@@ -18,7 +18,7 @@ from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.backoff import Backoff
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
-from spikemesh.swarm.sync.bucket.client import BucketClient, Condition, ObjectUnusable, describe_damaged_object
+from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable, describe_damaged_object
 from spikemesh.swarm.sync.bucket.layout import (
     Folder,
     format_rank,
@@ -42,22 +42,78 @@ SNAPSHOT_RATIO = 4
 """A snapshot is uploaded once the deltas sealed since the last one are this many times as large as the chunks."""
 
 
-class ManifestReader:
-    """Finds the highest-ranking valid manifest in a folder. It retries an invalid one with backoff."""
+class BucketManifests:
+    """Knows the bucket's newest manifest and snapshot, adopts them, and uploads newer ones.
 
-    def __init__(self, context: NodeContext, client: BucketClient) -> None:
+    Args:
+        has_delta: Returns whether the bucket has already received the delta of the record with this id.
+
+    Attributes:
+        newest: The highest-ranking manifest in the bucket.
+        snapshot: The highest-ranking snapshot that the bucket has had. If it is lost, `repair` uploads it again.
+    """
+
+    def __init__(
+        self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, has_delta: Callable[[bytes], bool]
+    ) -> None:
         self._context = context
         self._client = client
+        self._blobs = blobs
+        self._has_delta = has_delta
         self._backoff = Backoff()
+        """Spaces out the reads of invalid manifests."""
+        self._lock = asyncio.Lock()
+        """Held while `newest` is listed or uploaded, so that a listing never misses an upload."""
+        self._roster = context.ledger.roster
+        self._has_listed_snapshots = False
+        self._absent_at_last_poll: Rank | None = None
+        self.newest: SignedManifest | None = None
+        self.snapshot: SignedManifest | None = None
 
-    def start_poll(self) -> None:
-        self._backoff.start_poll()
+    def has_delivered(self, rank: Rank) -> bool:
+        return self.newest is not None and self.newest.rank >= rank
 
-    def retry_all(self) -> None:
+    def follow_roster(self) -> None:
+        """Forget the manifests that new decisions have voided, and read those again that they may have made valid."""
+        roster = self._context.ledger.roster
+        if roster is self._roster:
+            return
+        self._roster = roster
         self._backoff.make_all_due()
+        if self.newest is not None and roster.is_void(self.newest.body):
+            self.newest = None
+        if self.snapshot is not None and roster.is_void(self.snapshot.body):
+            self.snapshot = None
+            self._has_listed_snapshots = False
 
-    async def find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
-        """List `folder` until it yields a valid manifest. `known` is not read again if its size is right."""
+    def is_newest(self, manifest: Manifest) -> bool:
+        return self.newest is not None and self.newest.id == manifest.signed.id
+
+    # --- Downloading
+
+    async def download(self, source: BlobSource) -> None:
+        """Adopt the bucket's manifest if it outranks this node's, once per poll. Its blobs come from `source`."""
+        ledger = self._context.ledger
+        self.follow_roster()
+        self._backoff.start_poll()
+        async with self._lock:
+            self.newest = await self._find_newest(Folder.MANIFESTS, self.newest)
+        is_behind = self.newest is not None and self.newest.rank > ledger.records.rank
+        if is_behind or not self._has_listed_snapshots:
+            await self.refresh_snapshot()
+        for signed in (self.snapshot, self.newest):  # A snapshot saves downloading the deltas that precede it.
+            if signed is not None and signed.rank > ledger.records.rank:
+                await self._context.catch_up.adopt(signed, [source])
+
+        # A bucket has only some chunks and deltas, so report only the failed downloads of blobs that it should have.
+        if self._blobs.has_failures:
+            manifest = ledger.staging.manifest or ledger.manifest
+            with_history = manifest if self.is_newest(manifest) else None
+            needed = NeededObjects(newest=self.newest, snapshot=self.snapshot, manifest=with_history)
+            self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
+
+    async def _find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
+        """Return the highest-ranking valid manifest in `folder`. `known` is not read again if its size is right."""
         known_entry = None if known is None else (format_rank(known.rank), len(known.wire))
         num_invalid = 0
         async for file_name, num_bytes in self._client.iter_folder(folder):
@@ -92,78 +148,8 @@ class ManifestReader:
             return None
         return signed if format_rank(signed.rank) == file_name else None
 
-
-class BucketManifests:
-    """Knows the bucket's newest manifest and snapshot, adopts them, and uploads newer ones.
-
-    Args:
-        has_delta: Returns whether the bucket has already received the delta of the record with this id.
-
-    Attributes:
-        newest: The highest-ranking manifest in the bucket.
-        snapshot: The highest-ranking snapshot that the bucket has had. If it is lost, `repair` uploads it again.
-    """
-
-    def __init__(
-        self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, has_delta: Callable[[bytes], bool]
-    ) -> None:
-        self._context = context
-        self._client = client
-        self._blobs = blobs
-        self._has_delta = has_delta
-        self._reader = ManifestReader(context, client)
-        self._lock = asyncio.Lock()
-        """Held while `newest` is listed or uploaded, so that a listing never misses an upload."""
-        self._roster = context.ledger.roster
-        self._has_listed_snapshots = False
-        self._absent_at_last_poll: Rank | None = None
-        self.newest: SignedManifest | None = None
-        self.snapshot: SignedManifest | None = None
-
-    def has_delivered(self, rank: Rank) -> bool:
-        return self.newest is not None and self.newest.rank >= rank
-
-    def follow_roster(self) -> None:
-        """Forget the manifests that new decisions have voided, and read those again that they may have made valid."""
-        roster = self._context.ledger.roster
-        if roster is self._roster:
-            return
-        self._roster = roster
-        self._reader.retry_all()
-        if self.newest is not None and roster.is_void(self.newest.body):
-            self.newest = None
-        if self.snapshot is not None and roster.is_void(self.snapshot.body):
-            self.snapshot = None
-            self._has_listed_snapshots = False
-
-    def is_newest(self, manifest: Manifest) -> bool:
-        return self.newest is not None and self.newest.id == manifest.signed.id
-
-    # --- Downloading
-
-    async def download(self, source: BlobSource) -> None:
-        """Adopt the bucket's manifest if it outranks this node's, once per poll. Its blobs come from `source`."""
-        ledger = self._context.ledger
-        self.follow_roster()
-        self._reader.start_poll()
-        async with self._lock:
-            self.newest = await self._reader.find_newest(Folder.MANIFESTS, self.newest)
-        is_behind = self.newest is not None and self.newest.rank > ledger.records.rank
-        if is_behind or not self._has_listed_snapshots:
-            await self.refresh_snapshot()
-        for signed in (self.snapshot, self.newest):  # A snapshot saves downloading the deltas that precede it.
-            if signed is not None and signed.rank > ledger.records.rank:
-                await self._context.catch_up.adopt(signed, [source])
-
-        # A bucket has only some chunks and deltas, so report only the failed downloads of blobs that it should have.
-        if self._blobs.has_failures:
-            manifest = ledger.staging.manifest or ledger.manifest
-            with_history = manifest if self.is_newest(manifest) else None
-            needed = NeededObjects(newest=self.newest, snapshot=self.snapshot, manifest=with_history)
-            self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
-
     async def refresh_snapshot(self) -> None:
-        found = await self._reader.find_newest(Folder.SNAPSHOTS, self.snapshot)
+        found = await self._find_newest(Folder.SNAPSHOTS, self.snapshot)
         self._has_listed_snapshots = True
         if found is not None:
             self._remember_snapshot(found)
@@ -287,7 +273,7 @@ class BucketManifests:
 
     async def _confirm(self, name: str, ref: BlobRef) -> bool:
         """Return whether an object is intact. If it is not, request it, which makes a member repair it."""
-        is_intact = await self._client.verify(name, ref) is Condition.INTACT
+        is_intact = await self._client.verify(name, ref) == "intact"
         if not is_intact:
             await self._client.request(ref.hash)
         return is_intact

@@ -25,13 +25,14 @@ MAX_REQUESTS_PER_POLL = 16
 MAX_CONCURRENT_READS = 4
 
 
-class RecordFolder:
-    """Knows which records and deltas the bucket has, and uploads and deletes records."""
+class BucketRecords:
+    """Knows which records and deltas the bucket has, and downloads, uploads and deletes records."""
 
-    def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs) -> None:
+    def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, rng: random.Random) -> None:
         self._context = context
         self._client = client
         self._blobs = blobs
+        self._rng = rng
         self._lock = asyncio.Lock()
         """Held while listing or uploading, so that a listing never misses an upload."""
         self._listed: set[bytes] = set()
@@ -40,18 +41,9 @@ class RecordFolder:
         """The ids of the records that have been in the folder, and whose deltas are therefore in the bucket."""
         self._absent_at_last_poll: set[bytes] = set()
         self._deletion_backoff = Backoff()
+        self._read_backoff = Backoff()
         self.num_uploaded = 0
-
-    async def refresh(self) -> list[bytes]:
-        """List the folder, once per poll. Return the ids of the records that this node lacks."""
-        self._deletion_backoff.start_poll()
-        async with self._lock:
-            sizes = await self._client.list_hashes(Folder.UPDATES)
-            records = self._context.ledger.records
-            # An object of another size is a partial upload, which this node will replace.
-            partial = {key for key, record in records.tail.items() if sizes.get(key) != len(record.wire)}
-            self._listed = sizes.keys() - partial
-        return [key for key in sizes if key not in records]
+        self.num_downloaded = 0
 
     def is_listed(self, record_id: bytes) -> bool:
         return record_id in self._listed
@@ -103,31 +95,28 @@ class RecordFolder:
         except TransportError:  # If deleting is forbidden, listings only get longer.
             self._deletion_backoff.postpone(Folder.UPDATES)
 
-
-class RecordDownloader:
-    """Downloads records and passes them to `Admission`. It retries an unusable record with backoff."""
-
-    def __init__(self, context: NodeContext, client: BucketClient, blobs: BucketBlobs, rng: random.Random) -> None:
-        self._context = context
-        self._client = client
-        self._blobs = blobs
-        self._rng = rng
-        self._backoff = Backoff()
-        self.num_downloaded = 0
-
     def retry_all(self) -> None:
         """Read the skipped records again at the next poll."""
-        self._backoff.make_all_due()
+        self._read_backoff.make_all_due()
 
-    async def download(self, record_ids: Sequence[bytes], source: BlobSource) -> None:
-        """Download some of these records, once per poll. Their deltas come from `source`."""
+    async def download(self, source: BlobSource) -> None:
+        """List the folder, once per poll, and pass some new records to `Admission`. Their deltas come from `source`."""
         ledger = self._context.ledger
-        self._backoff.start_poll()
-        due = [key for key in record_ids if self._backoff.is_due(key)]
+        self._deletion_backoff.start_poll()
+        async with self._lock:
+            sizes = await self._client.list_hashes(Folder.UPDATES)
+            # An object of another size is a partial upload, which this node will replace.
+            partial = {key for key, record in ledger.records.tail.items() if sizes.get(key) != len(record.wire)}
+            self._listed = sizes.keys() - partial
+
+        # Read the records that this node lacks. One that was unusable before is retried with backoff.
+        self._read_backoff.start_poll()
+        known = ledger.records
+        due = [key for key in sizes if key not in known and self._read_backoff.is_due(key)]
         if ledger.is_full or not due:
             return
         self._rng.shuffle(due)
-        due.sort(key=self._backoff.count_attempts)  # Unread objects come first.
+        due.sort(key=self._read_backoff.count_attempts)  # Unread objects come first.
         chosen = due[:MAX_DOWNLOADS_PER_POLL]
         wires = await self._read_all(chosen)
         await self._context.admission.admit(wires.values(), source)
@@ -136,9 +125,9 @@ class RecordDownloader:
             if key in ledger.records:
                 self.num_downloaded += 1
             elif key in missing_deltas:  # A member has signed it, and its delta has been requested.
-                self._backoff.postpone(key, SHORT_WAIT_POLLS)
+                self._read_backoff.postpone(key, SHORT_WAIT_POLLS)
             else:
-                self._backoff.postpone(key)
+                self._read_backoff.postpone(key)
         waiting = (wire for key, wire in wires.items() if key in missing_deltas)
         records = (decode_stored_record(wire, run_id=ledger.run_id) for wire in waiting)
         self._blobs.report_failures(record.body.delta_hash for record in records)

@@ -25,7 +25,7 @@ from spikemesh.swarm.sync.bucket.decisions import BucketDecisions
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder, name_by_hash
 from spikemesh.swarm.sync.bucket.manifests import BucketManifests
 from spikemesh.swarm.sync.bucket.needed import NeededObject, NeededObjects
-from spikemesh.swarm.sync.bucket.records import RecordFolder
+from spikemesh.swarm.sync.bucket.records import BucketRecords
 
 MAX_WANTED = 16
 """Maximum number of requests in `wanted/` to serve per poll."""
@@ -46,7 +46,7 @@ class BucketRepair:
         context: NodeContext,
         client: BucketClient,
         blobs: BucketBlobs,
-        records: RecordFolder,
+        records: BucketRecords,
         decisions: BucketDecisions,
         manifests: BucketManifests,
         rng: random.Random,
@@ -141,7 +141,7 @@ class BucketRepair:
         num_bytes = sample.ref.num_bytes if is_read_whole else SAMPLE_BYTES
         self._next_sample_s = now_s + num_bytes / SAMPLE_BYTES_PER_S
         if is_read_whole:
-            looks_intact = await self._client.verify(sample.name, sample.ref) is Condition.INTACT
+            looks_intact = await self._client.verify(sample.name, sample.ref) == "intact"
         else:
             looks_intact = await self._compare_range(sample)
         if not looks_intact:
@@ -165,32 +165,31 @@ class BucketRepair:
     async def _repair(self, suspect: NeededObject) -> bool:
         """Verify an object, and repair it if necessary. Return False if it remains damaged."""
         condition = await self._client.verify(suspect.name, suspect.ref)
-        if condition is Condition.INTACT or not await self._is_still_needed(suspect, condition):
+        if condition == "intact" or not await self._is_still_needed(suspect, condition):
             return True
-        if suspect.name == GENESIS and condition is Condition.MISSING:
+        if suspect.name == GENESIS and condition == "missing":
             await self.upload_run_if_absent()
             return True
         url = self._client.locate(suspect.name)
         events = self._context.events
-        reason = condition.value
         content = suspect.content or await self._blobs.read_local(suspect.ref.hash)
         if content is not None:
             await self._client.put(suspect.name, content)
-            text = f"{url} was {reason}, so this node uploaded it again"
-            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=reason, by_snapshot=False))
+            text = f"{url} was {condition}, so this node uploaded it again"
+            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=False))
             return True
         # Nodes keep only their current chunks and the newest deltas, but these suffice to make the object unnecessary.
         if suspect.is_replaceable and await self._manifests.replace_snapshot(self._rng):
-            text = f"{url} was {reason}, so this node uploaded a snapshot that replaces it"
-            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=reason, by_snapshot=True))
+            text = f"{url} was {condition}, so this node uploaded a snapshot that replaces it"
+            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=True))
             return True
-        events.emit(describe_damaged_object(url, reason))
+        events.emit(describe_damaged_object(url, condition))
         return False
 
     async def _is_still_needed(self, suspect: NeededObject, condition: Condition) -> bool:
         """Return False for an object that may have been deleted on purpose."""
         if suspect.name.startswith(Folder.UPDATES):
-            return condition is not Condition.MISSING  # It may have been sealed. If not, the next poll uploads it.
+            return condition != "missing"  # It may have been sealed. If not, the next poll uploads it.
         if not suspect.is_replaceable:
             return True
         await self._manifests.refresh_snapshot()  # The bucket's owner may delete what a newer snapshot covers.

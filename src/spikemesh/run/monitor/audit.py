@@ -10,58 +10,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import msgspec
-
-from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.roster import ResetKind
+from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.swarm.crdt import RecordSet
 
 
-class _Finding(msgspec.Struct, frozen=True, tag_field="finding"):
-    """The superclass of the findings below. Keys and ids are in hex."""
-
-
-class ResetPending(_Finding, frozen=True, tag="reset_pending"):
-    """The admin has signed a history reset, but no manifest on it has reached this node."""
-
-    kind: ResetKind
-
-
-class RemovalLost(_Finding, frozen=True, tag="removal_lost"):
-    """A history reset that removed updates has lost to a rival. `update` is the first of them that still counts."""
-
-    kind: ResetKind
-    update: str
-
-
-class SealerNotRemoved(_Finding, frozen=True, tag="sealer_not_removed"):
-    """The current reset was signed without knowing that this sealer was banned or removed, and may contain its work."""
-
-    key: str
-
-
-class SealedAfterBan(_Finding, frozen=True, tag="sealed_after_ban"):
-    """A sealer that did not know of a ban yet has sealed updates of this key. `update` is the last of them."""
-
-    key: str
-    update: str
-
-
-Finding = ResetPending | RemovalLost | SealerNotRemoved | SealedAfterBan
-
-
-def audit(records: RecordSet) -> Iterator[Finding]:
+def audit(records: RecordSet) -> Iterator[AuditFinding]:
     """Yield all findings. This does not read the history."""
     roster = records.roster
     # Until the manifest on the highest reset arrives, it is too early to say which removals have taken effect.
     if roster.highest_reset > records.manifest.body.reset:
-        yield ResetPending(roster.resets[roster.highest_reset].kind)
+        yield AuditFinding(finding="reset_pending", kind=roster.resets[roster.highest_reset].kind)
     else:
         yield from _find_lost_removals(records)
         yield from _find_remaining_sealers(records)
     yield from _find_late_updates(records)
 
 
-def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
+def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
     roster = records.roster
     # A reset that the current one does not descend from has lost. That matters only if what it removed still counts.
     lineage = set(roster.iter_lineage(records.manifest.body.reset))
@@ -70,19 +35,19 @@ def _find_lost_removals(records: RecordSet) -> Iterator[RemovalLost]:
             continue
         counting = next(filter(records.is_visible, reset.removed_sample), None)
         if counting is not None:
-            yield RemovalLost(reset.kind, counting.hex())
+            yield AuditFinding(finding="removal_lost", kind=reset.kind, update=counting.hex())
 
 
-def _find_remaining_sealers(records: RecordSet) -> Iterator[SealerNotRemoved]:
+def _find_remaining_sealers(records: RecordSet) -> Iterator[AuditFinding]:
     """Yield the sealers that some decision has banned or removed, but that the current reset does not list."""
     roster = records.roster
     unwanted = roster.named_sealers - roster.sealers
     removed = roster.resets[records.manifest.body.reset].removed_sealers
     for key in sorted(unwanted.difference(removed)):
-        yield SealerNotRemoved(key.hex())
+        yield AuditFinding(finding="sealer_not_removed", key=key.hex())
 
 
-def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
+def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
     """Yield the excluded workers whose last sealed update the admin had not seen when it excluded them."""
     roster = records.roster
     bans = [body for body in roster.iter_bodies() if body.banned or body.revocations]
@@ -100,5 +65,5 @@ def _find_late_updates(records: RecordSet) -> Iterator[SealedAfterBan]:
             # A sealer needs no invite, so only a ban of its key excludes it, and not the revocation of its invite.
             is_excluded = key in ban.banned if key in roster.named_sealers else ban.excludes(update)
             if is_excluded:
-                yield SealedAfterBan(key.hex(), tally.last_id.hex())
+                yield AuditFinding(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
                 break
