@@ -7,6 +7,7 @@ from unittest.mock import ANY, patch
 
 from msgspec.structs import replace
 
+from spikemesh.run.monitor import audit
 from spikemesh.swarm.crdt import (
     Decision,
     Manifest,
@@ -18,7 +19,6 @@ from spikemesh.swarm.crdt import (
     Roster,
     SignedManifest,
     Update,
-    audit,
     roster,
 )
 from spikemesh.swarm.roles import admin
