@@ -81,7 +81,7 @@ def test_plain_checkpoint_has_no_recipe() -> None:
     ("field", "other"), [("method", "mean"), ("base", A), ("mask", B), ("dtype", "bf16")], ids=lambda x: str(x)[:9]
 )
 def test_join_rejects_different_settings(field: str, other: str) -> None:
-    one = MergeRecipe(method="sum", sources=frozenset({Source(C)}))
+    one = MergeRecipe(method="sum", sources=frozenset({Source(C, Fraction(1))}))
     two = dataclasses.replace(one, **{field: other})
     for x, y in ((one, two), (two, one)):
         with pytest.raises(
@@ -90,7 +90,9 @@ def test_join_rejects_different_settings(field: str, other: str) -> None:
             x.join(y)
 
 
-VALID = MergeRecipe(method="mean", sources=frozenset({Source(A), Source(B, Fraction(1, 3))}), base=C).to_metadata()
+VALID = MergeRecipe(
+    method="mean", sources=frozenset({Source(A, Fraction(1)), Source(B, Fraction(1, 3))}), base=C
+).to_metadata()
 
 
 def make_variant(**fields: object) -> str:

@@ -49,11 +49,7 @@ def get_difference_names(report: VerifyReport) -> list[str]:
 def test_every_merge_verifies(case: Case) -> None:
     with temp_folder() as folder:
         workspace = Workspace(folder, case)
-        try:
-            merge_report = workspace.merge_all()
-        except CheckpointError as error:
-            assert "are the same checkpoint" in str(error)
-            return
+        merge_report = workspace.merge_all()
         extras = {"base": workspace.base, "mask_from": workspace.mask}
         report = verify(merge_report.out, workspace.inputs, **extras)
         assert report.differences == () and report.recipe == merge_report.recipe
@@ -237,9 +233,9 @@ def test_verify_rejects_base_or_mask_that_changes_after_it_was_hashed(
     out = merge(inputs, out=folder / "out.safetensors", **{role: extra}).out  # type: ignore[arg-type]
     run = Engine.run
 
-    def change_and_run(engine: Engine, num_threads: int | None) -> None:
+    def change_and_run(engine: Engine, label: str, num_threads: int | None) -> None:
         write_safetensors(extra, {"w": f32(1, 1, 2), "v": f32(1)})
-        run(engine, num_threads)
+        run(engine, label, num_threads)
 
     monkeypatch.setattr(Engine, "run", change_and_run)
     with pytest.raises(InvalidData, match=r"extra\.safetensors has changed"):

@@ -5,7 +5,7 @@ without PyTorch installed.
 
 - `io` reads and writes the files, and `hf` knows the conventions of Hugging Face and PyTorch.
 - `plan` finds the sources of a merge, decides how to produce each output tensor, and refuses meaningless merges.
-- `engine` streams the tensor data through the merge kernel into a sink, and `job` runs it for one plan.
+- `engine` streams the tensor data through the merge kernel into a sink, and `report` describes the result.
 - `recipe` is the description of a merge that its output stores.
 - `merge`, `verify` and `inspect` are the entry points.
 """
@@ -13,21 +13,16 @@ without PyTorch installed.
 from spikemesh.checkpoint.inspect import InspectReport, TensorReport, inspect
 from spikemesh.checkpoint.io.destination import check_destination
 from spikemesh.checkpoint.io.loader import open_checkpoint
-from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.merge import merge, preview
-from spikemesh.checkpoint.plan.options import MergeKwargs
 from spikemesh.checkpoint.recipe import MergeRecipe
-from spikemesh.checkpoint.report import MergeReport, PlannedTensor, Preview
+from spikemesh.checkpoint.report import MergeReport, Preview
 from spikemesh.checkpoint.verify import Difference, VerifyReport, verify
 
 __all__ = [
-    "Checkpoint",
     "Difference",
     "InspectReport",
-    "MergeKwargs",
     "MergeRecipe",
     "MergeReport",
-    "PlannedTensor",
     "Preview",
     "TensorReport",
     "VerifyReport",

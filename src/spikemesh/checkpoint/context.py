@@ -1,4 +1,4 @@
-"""The open files and run-time settings of one merge."""
+"""Keep the files of one merge open, and carry the settings that every step needs, such as the progress display."""
 
 from __future__ import annotations
 
@@ -6,30 +6,24 @@ import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
-from spikemesh.checkpoint.io.hashing import CONTENT, HashFunction, hash_checkpoint
+from spikemesh.checkpoint.conversion import Converter
+from spikemesh.checkpoint.io.hashing import CONTENT, HashFunction, TreeHash, read_chunks
 from spikemesh.checkpoint.io.loader import open_checkpoint
 from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.progress import Progress
 
 PathLike = str | Path
 
 
-class JobContext(ExitStack):
-    """The open files and run-time settings of one job. Leaving the `with` block closes the files.
+class MergeContext(ExitStack):
+    """The open files and run-time settings of one merge. Leaving the `with` block closes the files.
 
     Args:
         num_threads: Number of threads. None chooses a number based on the available cores.
         converter: Converts the sources of the merge before it is planned.
     """
 
-    def __init__(
-        self,
-        progress: Progress = SILENT,
-        num_threads: int | None = None,
-        *,
-        converter: Converter = refuse_compact_files,
-    ) -> None:
+    def __init__(self, progress: Progress, num_threads: int | None, converter: Converter) -> None:
         super().__init__()
         self.converter = converter
         self.progress = progress
@@ -42,4 +36,6 @@ class JobContext(ExitStack):
 
     def compute_hash(self, checkpoint: Checkpoint, function: HashFunction = CONTENT) -> str:
         """Read all tensors of a checkpoint, and return their hash."""
-        return hash_checkpoint(checkpoint, function, self.progress, self.num_threads)
+        tree = TreeHash(checkpoint.tensors, function)
+        read_chunks(checkpoint, lambda t, start, data: tree.add(t.name, start, data), self.progress, self.num_threads)
+        return tree.hexdigest()

@@ -8,7 +8,6 @@ input checkpoint, and all of those arrays cover the same range of the same tenso
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cache
 
 import numpy as np
@@ -132,34 +131,30 @@ def _cast_non_finite(bits: Bits, dtype: DType, out_dtype: DType) -> Bits:
     return result
 
 
-@dataclass(frozen=True)
-class Terms:
-    """The operands of the merge kernel: the inputs, their integer merge weights and, optionally, the base model."""
-
-    values: Sequence[Bytes]
-    weights: Sequence[int]
-    base: Bytes | None
-
-
 def make_weights_positive(
     values: Sequence[Bytes], weights: Sequence[int], divisor: int, base: Bytes | None, dtype: DType
-) -> Terms:
+) -> tuple[list[Bytes], list[int]]:
     """Rewrite `base + sum(weight / divisor * (value - base))` with only positive weights, as the kernel requires.
 
     Multiplying out the formula turns the base into an ordinary input with the weight `divisor - sum(weights)`. A
     negative weight is then made positive by negating the input's values, because `-w * x` equals `w * -x`.
+
+    Returns:
+        The values and the weights of an equal sum that has no base.
     """
     terms = list(zip(values, weights, strict=True))
     if base is not None:
         terms.append((base, divisor - sum(weights)))
-    signed = [(value if weight > 0 else _negate(value, dtype), abs(weight)) for value, weight in terms if weight]
-    return Terms([value for value, _ in signed], [weight for _, weight in signed], None)
-
-
-def _negate(data: Bytes, dtype: DType) -> Bytes:
-    bits: Bits = data.view(f"<u{dtype.size_bytes}")
-    flipped: Bytes = np.bitwise_xor(bits, bits.dtype.type(_get_sign_bit(dtype))).view(np.uint8)
-    return flipped
+    new_values = []
+    new_weights = []
+    for value, weight in terms:
+        if weight < 0:
+            bits: Bits = value.view(f"<u{dtype.size_bytes}")
+            value = np.bitwise_xor(bits, bits.dtype.type(_get_sign_bit(dtype))).view(np.uint8)
+        if weight != 0:
+            new_values.append(value)
+            new_weights.append(abs(weight))
+    return new_values, new_weights
 
 
 def compute_maximum(values: Sequence[Bytes], dtype: DType) -> tuple[Bytes, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Mapping
 from contextlib import closing
@@ -13,10 +14,11 @@ import numpy as np
 from spikemesh.checkpoint.elements import count_infinite
 from spikemesh.checkpoint.io.hashing import CHECKSUM, TreeHash, read_chunks
 from spikemesh.checkpoint.io.loader import open_checkpoint
-from spikemesh.checkpoint.io.source import Checkpoint, Tensor
+from spikemesh.checkpoint.io.source import Tensor
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.recipe import CHECKSUM_KEY, MergeRecipe, Source, read_recipe
 from spikemesh.kernels import scan
+from spikemesh.kernels.merge.combine import ScanResult
 from spikemesh.utils.progress import SILENT, Progress
 
 
@@ -84,21 +86,46 @@ class InspectReport:
 
 
 class _TensorStats:
-    """Thread-safe running totals over the tiles of one tensor."""
+    """Running totals over the tiles of one tensor. Several threads may add tiles at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, tensor: Tensor) -> None:
+        self._tensor = tensor
         self._lock = threading.Lock()
-        self.nonzero = self.nan = self.infinite = 0
-        self.bounds: tuple[float, float] | None = None
+        self._nonzero = 0
+        self._non_finite = 0
+        self._infinite = 0
+        self._smallest = math.inf
+        self._largest = -math.inf
 
-    def add(self, nonzero: int, nan: int, infinite: int, bounds: tuple[float, float] | None) -> None:
+    def add(self, data: Bytes) -> None:
+        dtype = self._tensor.dtype
+        if dtype.kind == "float":
+            tile = scan(data, dtype)
+        else:
+            values = data.view("u1" if dtype.kind == "bool" else dtype.numpy)
+            tile = ScanResult(int(np.count_nonzero(values)), 0, float(values.min()), float(values.max()))
+        infinite = count_infinite(data, dtype) if tile.non_finite else 0
         with self._lock:
-            self.nonzero += nonzero
-            self.nan += nan
-            self.infinite += infinite
-            if bounds is not None:
-                low, high = self.bounds or bounds
-                self.bounds = min(low, bounds[0]), max(high, bounds[1])
+            self._nonzero += tile.nonzero
+            self._non_finite += tile.non_finite
+            self._infinite += infinite
+            if tile.non_finite < len(data) // dtype.size_bytes:  # Otherwise the tile has no range.
+                self._smallest = min(self._smallest, tile.smallest)
+                self._largest = max(self._largest, tile.largest)
+
+    def build_report(self) -> TensorReport:
+        has_range = self._smallest <= self._largest
+        return TensorReport(
+            name=self._tensor.name,
+            dtype=self._tensor.dtype.name,
+            shape=self._tensor.shape,
+            num_elements=self._tensor.num_elements,
+            num_nonzero=self._nonzero,
+            num_nan=self._non_finite - self._infinite,
+            num_infinite=self._infinite,
+            smallest=self._smallest if has_range else 0.0,
+            largest=self._largest if has_range else 0.0,
+        )
 
 
 def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int | None = None) -> InspectReport:
@@ -114,58 +141,24 @@ def inspect(path: str | Path, *, progress: Progress = SILENT, num_threads: int |
         0.6666666666666666
     """
     with closing(open_checkpoint(Path(path))) as checkpoint:
-        stats = {name: _TensorStats() for name in checkpoint.tensors}
+        stats = {name: _TensorStats(tensor) for name, tensor in checkpoint.tensors.items()}
         content_hash = TreeHash(checkpoint.tensors)
         checksum = TreeHash(checkpoint.tensors, CHECKSUM)
 
         def visit(tensor: Tensor, start: int, data: Bytes) -> None:
             content_hash.add(tensor.name, start, data)
             checksum.add(tensor.name, start, data)
-            stats[tensor.name].add(*_scan_tile(tensor, data))
+            stats[tensor.name].add(data)
 
         read_chunks(checkpoint, visit, progress, num_threads)
-        return _build_report(checkpoint, stats, content_hash.hexdigest(), checksum.hexdigest())
-
-
-def _scan_tile(tensor: Tensor, data: Bytes) -> tuple[int, int, int, tuple[float, float] | None]:
-    """Count the nonzero, NaN and infinite elements, and find the (min, max) of the finite ones, if any."""
-    if tensor.dtype.kind == "float":
-        counts = scan(data, tensor.dtype)
-        finite = len(data) // tensor.dtype.size_bytes - counts.non_finite
-        infinite = count_infinite(data, tensor.dtype) if counts.non_finite else 0
-        bounds = (counts.smallest, counts.largest) if finite else None
-        return counts.nonzero, counts.non_finite - infinite, infinite, bounds
-    values = data.view("u1" if tensor.dtype.kind == "bool" else tensor.dtype.numpy)
-    return int(np.count_nonzero(values)), 0, 0, (float(values.min()), float(values.max())) if len(values) else None
-
-
-def _build_report(
-    checkpoint: Checkpoint, stats: dict[str, _TensorStats], content_hash: str, checksum: str
-) -> InspectReport:
     recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
-    reports = []
-    for name, tensor in checkpoint.tensors.items():
-        low, high = stats[name].bounds or (0.0, 0.0)
-        reports.append(
-            TensorReport(
-                name=name,
-                dtype=tensor.dtype.name,
-                shape=tensor.shape,
-                num_elements=tensor.num_elements,
-                num_nonzero=stats[name].nonzero,
-                num_nan=stats[name].nan,
-                num_infinite=stats[name].infinite,
-                smallest=low,
-                largest=high,
-            )
-        )
     return InspectReport(
         path=checkpoint.path,
-        content_hash=content_hash,
-        checksum=checksum,
+        content_hash=content_hash.hexdigest(),
+        checksum=checksum.hexdigest(),
         size_bytes=checkpoint.size_bytes,
-        tensors=tuple(reports),
+        tensors=tuple(totals.build_report() for totals in stats.values()),
         ignored=checkpoint.ignored,
         recipe=recipe,
-        unchanged=recipe is not None and checkpoint.metadata.get(CHECKSUM_KEY) == checksum,
+        unchanged=recipe is not None and checkpoint.metadata.get(CHECKSUM_KEY) == checksum.hexdigest(),
     )

@@ -8,25 +8,33 @@ c) and merge(c, b, a, a) give the same bytes.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
-from spikemesh.checkpoint.context import JobContext, PathLike
-from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
-from spikemesh.checkpoint.io.destination import check_destination
-from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.checkpoint.io.state_dict import StateDict, is_torch_tensor, open_state_dict
-from spikemesh.checkpoint.job import MergeJob
-from spikemesh.checkpoint.plan.config_checks import check_settings
-from spikemesh.checkpoint.plan.inputs import prepare_merge
-from spikemesh.checkpoint.plan.options import MergeKwargs, MergeOptions
-from spikemesh.checkpoint.plan.weights import Weight, to_fraction
-from spikemesh.checkpoint.recipe import TASK_ARITHMETIC
-from spikemesh.checkpoint.report import MergeReport, Preview
-from spikemesh.errors import check_is_list
-from spikemesh.utils.progress import SILENT, Progress
+import numpy as np
 
-Input = PathLike | StateDict
+from spikemesh.checkpoint.context import MergeContext, PathLike
+from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
+from spikemesh.checkpoint.engine import Engine
+from spikemesh.checkpoint.hf import model_config
+from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
+from spikemesh.checkpoint.io.filenames import choose_output_stem
+from spikemesh.checkpoint.io.state_dict import (
+    is_torch_tensor,
+    make_array,
+    require_numpy_dtypes,
+)
+from spikemesh.checkpoint.io.tiles import Bytes
+from spikemesh.checkpoint.io.writer import CheckpointWriter
+from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder
+from spikemesh.checkpoint.plan.config_checks import check_settings
+from spikemesh.checkpoint.plan.options import MergeOptions, check_options
+from spikemesh.checkpoint.plan.prepare import Input, PreparedMerge, prepare_merge
+from spikemesh.checkpoint.plan.weights import Weight
+from spikemesh.checkpoint.report import MergeReport, Preview, build_preview, build_report
+from spikemesh.utils.files.capacity import check_space, require_memory
+from spikemesh.utils.progress import SILENT, Progress
 
 
 def merge(
@@ -43,7 +51,7 @@ def merge(
     progress: Progress = SILENT,
     num_threads: int | None = None,
     converter: Converter = refuse_compact_files,
-    **options: Unpack[MergeKwargs],
+    **options: Unpack[MergeOptions],
 ) -> MergeReport:
     """Merge checkpoints exactly, rounding each value only once, to the output dtype.
 
@@ -72,7 +80,7 @@ def merge(
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists. A source, the base or the mask is never overwritten.
         converter: Converts compact spikemesh model files. `spikemesh.merge` sets it, so leave it out.
-        **options: The fields of `MergeOptions`, such as `method="mean"` or `strip_prefix=["module."]`.
+        **options: The `MergeOptions`, such as `method="mean"` or `strip_prefix=["module."]`.
 
     Raises:
         CheckpointError: If the inputs differ in their tensor names, shapes, vocabularies or labels, if one is an
@@ -91,14 +99,18 @@ def merge(
         >>> spikemesh.merge(["ours.safetensors", "theirs.safetensors"], out="merged.safetensors").num_tensors
         1
     """
-    merge_options = MergeOptions(**options)
+    check_options(options)
     if out is not None:
         check_destination(Path(out), force=force, shard_bytes=shard_bytes)
-    with JobContext(progress, num_threads, converter=converter) as context:
-        job = _open_job(context, inputs, sources, base, mask_from, weights, merge_options, aux_from)
-        if out is None:
-            return job.write_to_memory(as_torch=any(map(_has_torch_tensors, [*inputs, *sources, base, mask_from])))
-        return job.write(Path(out), aux_from=aux_from, shard_bytes=shard_bytes, force=force)
+    with MergeContext(progress, num_threads, converter) as context:
+        prepared = prepare_merge(context, inputs, sources, base, mask_from, weights, options)
+        if aux_from is None:
+            check_settings(prepared.plan)
+        if out is not None:
+            return _merge_to_disk(context, prepared, Path(out), aux_from, shard_bytes, force)
+        state_dicts = [item for item in (*inputs, *sources, base, mask_from) if isinstance(item, Mapping)]
+        as_torch = any(is_torch_tensor(value) for state_dict in state_dicts for value in state_dict.values())
+        return _merge_in_memory(context, prepared, as_torch)
 
 
 def preview(
@@ -112,7 +124,7 @@ def preview(
     aux_from: PathLike | None = None,
     progress: Progress = SILENT,
     converter: Converter = refuse_compact_files,
-    **options: Unpack[MergeKwargs],
+    **options: Unpack[MergeOptions],
 ) -> Preview:
     """Describe what a merge with the same arguments would do, without merging or writing anything.
 
@@ -122,43 +134,74 @@ def preview(
     A dry run raises the same errors as the merge, except those that depend on tensor values. For example, it cannot
     detect NaN. It reads whole files only to identify them, if an input is a merged file or resembles another input.
     """
-    with JobContext(progress, converter=converter) as context:
-        job = _open_job(context, inputs, sources, base, mask_from, weights, MergeOptions(**options), aux_from)
-        return job.preview(Path(out), aux_from=aux_from)
+    check_options(options)
+    with MergeContext(progress, None, converter) as context:
+        prepared = prepare_merge(context, inputs, sources, base, mask_from, weights, options)
+        if aux_from is None:
+            check_settings(prepared.plan)
+        return build_preview(prepared, choose_aux_folder(prepared, Path(out), aux_from))
 
 
-def _open_job(
-    context: JobContext,
-    inputs: Sequence[Input],
-    sources: Sequence[Input],
-    base: Input | None,
-    mask_from: Input | None,
-    weights: Sequence[Weight] | None,
-    options: MergeOptions,
+def _merge_in_memory(context: MergeContext, prepared: PreparedMerge, as_torch: bool) -> MergeReport:
+    """Run the merge, and return the output tensors in the report."""
+    if not as_torch:
+        require_numpy_dtypes(prepared.outputs)
+    require_memory(prepared.output_bytes, "the merged state dict")
+    buffers = {output.name: np.empty(output.size_bytes, np.uint8) for output in prepared.outputs}
+
+    def store(name: str, start: int, data: Bytes) -> None:
+        buffers[name][start : start + len(data)] = data
+
+    engine = Engine(prepared, store, context.progress)
+    engine.run("merging", context.num_threads)
+    report = build_report(prepared, engine, None, context.start_time)
+    tensors = {t.name: make_array(t.result, buffers[t.name], as_torch=as_torch) for t in prepared.plan.tensors}
+    return replace(report, tensors=tensors)
+
+
+def _merge_to_disk(
+    context: MergeContext,
+    prepared: PreparedMerge,
+    out: Path,
     aux_from: PathLike | None,
-) -> MergeJob:
-    """Open and check the inputs of a new merge."""
-    check_is_list(inputs, "inputs")
-    check_is_list(sources, "sources")
-    # Only "sum" allows negative weights. A method of None can still become "sum", if an input's recipe uses "sum".
-    signed = options.method in ("sum", TASK_ARITHMETIC, None)
-    prepared = prepare_merge(
-        context,
-        [_to_input(item, f"state dict {number}") for number, item in enumerate(inputs, 1)],
-        sources=[_to_input(item, f"source {number}") for number, item in enumerate(sources, 1)],
-        base=None if base is None else _to_input(base, "base"),
-        mask=None if mask_from is None else _to_input(mask_from, "mask"),
-        weights=None if weights is None else [to_fraction(weight, signed=signed) for weight in weights],
-        options=options,
+    shard_bytes: int | None,
+    force: bool,
+) -> MergeReport:
+    """Run the merge, and write the output atomically."""
+    require_inputs_kept(out, prepared.files.values())
+    aux_folder = choose_aux_folder(prepared, out, aux_from)
+    aux_files = {} if aux_folder is None else aux_folder.files
+    check_space(out.parent, prepared.output_bytes + sum(file.size_bytes for file in aux_files.values()))
+    sources = [source.checkpoint for source in prepared.sources]
+    stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in sources if c.files)
+
+    # The header precedes the tensors, but its hashes are known only at the end. Distinct dummies reserve their space.
+    dummy_hashes = {index: f"{number:064x}" for number, index in enumerate(prepared.files)}
+    placeholder = prepared.build_metadata(prepared.build_recipe(dummy_hashes), "0" * 32)
+    writer = CheckpointWriter(
+        out, prepared.outputs, placeholder, shard_bytes=shard_bytes, stem=stem, aux_files=aux_files, force=force
     )
-    if aux_from is None:
-        check_settings(prepared.plan)
-    return MergeJob(context, prepared)
+    try:
+        engine = Engine(prepared, writer.write, context.progress, writer.get_page_offset)
+        engine.run("merging", context.num_threads)
+        config, changes = _update_config(model_config.read_config(aux_files), prepared, engine)
+        metadata = prepared.build_metadata(prepared.build_recipe(engine.content_hashes), engine.checksum.hexdigest())
+        writer.finish(metadata, {model_config.NAME: config} if changes else {})
+    finally:
+        writer.discard()
+    report = build_report(prepared, engine, out, context.start_time)
+    return replace(report, aux_files=aux_folder, config_changes=changes)
 
 
-def _to_input(value: Input, name: str) -> Path | Checkpoint:
-    return open_state_dict(value, name) if isinstance(value, Mapping) else Path(value)
-
-
-def _has_torch_tensors(value: Input | None) -> bool:
-    return isinstance(value, Mapping) and any(map(is_torch_tensor, value.values()))
+def _update_config(
+    text: bytes | None, prepared: PreparedMerge, engine: Engine
+) -> tuple[bytes, tuple[model_config.ConfigChange, ...]]:
+    """Return the contents of config.json, corrected to match the output tensors, and the changes that were made."""
+    if text is None:
+        return b"", ()
+    plan = prepared.plan
+    tied = [model_config.load_config(table.checkpoint).get("tie_word_embeddings") for table in plan.inputs]
+    inputs_are_tied = True in tied and False not in tied
+    return model_config.update_config(
+        text, prepared.outputs, engine.checksum.is_same, inputs_are_tied=inputs_are_tied, excluded=plan.excluded
+    )

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from pathlib import Path
 
@@ -57,7 +57,7 @@ class Source:
     """A source checkpoint and its merge weight."""
 
     content_hash: str
-    weight: Fraction = Fraction(1)
+    weight: Fraction
 
 
 @dataclass(frozen=True)
@@ -115,22 +115,6 @@ class MergeRecipe:
             keep_unmatched=self.keep_unmatched or other.keep_unmatched,
         )
 
-    def normalize(self) -> MergeRecipe:
-        """Rescale the source weights so that their average is 1. With the method "sum", leave them unchanged.
-
-        In a new merge, an input that was not itself merged has weight 1 by default. After rescaling, a file that was
-        merged from n sources counts as much as n such inputs.
-        """
-        return self if self.method == "sum" else self.distribute(Fraction(len(self.sources)))
-
-    def distribute(self, weight: Fraction) -> MergeRecipe:
-        """Split `weight` among the sources in proportion to their current weights.
-
-        With the method "sum", multiply each source's weight by `weight` instead.
-        """
-        total = Fraction(1) if self.method == "sum" else sum((source.weight for source in self.sources), Fraction())
-        return self.scale(weight / total)
-
     def scale(self, factor: Fraction) -> MergeRecipe:
         """Multiply every weight by `factor`."""
         sources = frozenset(Source(source.content_hash, source.weight * factor) for source in self.sources)
@@ -143,9 +127,9 @@ class MergeRecipe:
         reserve space in the file header before the real hashes are known.
         """
         sources = [{"content_hash": item.content_hash, "weight": str(item.weight)} for item in sorted(self.sources)]
-        fields = {"format": FORMAT, "method": self.method, "base": self.base, "mask": self.mask, "dtype": self.dtype}
+        required = {"format": FORMAT, "method": self.method, "base": self.base, "mask": self.mask, "dtype": self.dtype}
         options = {name: value for name, value in self.get_options().items() if value != getattr(DEFAULT_RECIPE, name)}
-        return msgspec.json.encode({**fields, "sources": sources, **options}, enc_hook=str).decode()
+        return msgspec.json.encode({**required, "sources": sources, **options}, enc_hook=str).decode()
 
     def get_options(self) -> dict[str, object]:
         """Return the values of `OPTION_FIELDS` by name."""
@@ -163,28 +147,6 @@ def _format_value(value: object) -> str:
     return msgspec.json.encode(value, enc_hook=str).decode() if isinstance(value, tuple) else str(value or "none")
 
 
-class _RawSource(msgspec.Struct):
-    content_hash: str
-    weight: str
-
-
-class _RawRecipe(msgspec.Struct, forbid_unknown_fields=True):
-    """A recipe as it is stored. An unknown option is an error, because ignoring it could change the output."""
-
-    format: int
-    method: str
-    sources: list[_RawSource]
-    base: str | None = None
-    mask: str | None = None
-    dtype: str = "keep"
-    strip_prefix: list[str] = []
-    exclude: list[str] = []
-    take: list[Take] = []
-    integers: str = "counters"
-    allow_non_finite: bool = False
-    keep_unmatched: bool = False
-
-
 def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") -> MergeRecipe | None:
     """Return the `MergeRecipe` in a checkpoint's metadata, or None if there is none.
 
@@ -198,48 +160,32 @@ def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") 
     if text is None:
         return None
     try:
-        raw = msgspec.json.decode(text, type=_RawRecipe)
-        recipe = _parse_recipe(raw)
+        stored = msgspec.json.decode(text, type=dict[str, object])
+        version = msgspec.convert(stored.pop("format", None), int)
+        recipe = _parse_recipe(stored)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidData(f"the merge recipe in {path} is corrupt: {error!s:.200}") from error
-    is_known = raw.method in METHODS and raw.dtype in ("keep", *DTYPES) and raw.integers in INTEGER_POLICIES
-    if raw.format != FORMAT or not is_known or not raw.sources:
+    is_known = recipe.method in METHODS and recipe.dtype in ("keep", *DTYPES) and recipe.integers in INTEGER_POLICIES
+    if version != FORMAT or not is_known or not recipe.sources:
         raise InvalidData(f"the merge recipe in {path} is not supported by this version of spikemesh: {text:.200}")
     return recipe
 
 
-def _parse_recipe(raw: _RawRecipe) -> MergeRecipe:
-    signed = raw.method == "sum"
-    for content_hash in (raw.base, raw.mask):
-        if content_hash is not None:
-            parse_hash(content_hash)
-    return MergeRecipe(
-        method=raw.method,
-        sources=frozenset(
-            Source(parse_hash(source.content_hash), parse_weight(source.weight, signed=signed))
-            for source in raw.sources
-        ),
-        base=raw.base,
-        mask=raw.mask,
-        dtype=raw.dtype,
-        strip_prefix=tuple(sorted(set(raw.strip_prefix))),
-        exclude=tuple(raw.exclude),
-        take=tuple(Take(t.pattern, tuple(map(_parse_hash_or_base, t.content_hashes))) for t in raw.take),
-        integers=raw.integers,
-        allow_non_finite=raw.allow_non_finite,
-        keep_unmatched=raw.keep_unmatched,
-    )
+def _parse_recipe(stored: Mapping[str, object]) -> MergeRecipe:
+    """Validate the decoded JSON of a recipe. An unknown option is an error, because it could change the output."""
+    if unknown := stored.keys() - {field.name for field in fields(MergeRecipe)}:
+        raise ValueError(f"unknown field {min(unknown)!r}")
 
+    def to_fraction(_: type, weight: object) -> Fraction:
+        return parse_weight(msgspec.convert(weight, str), signed=stored.get("method") == "sum")
 
-def _parse_hash_or_base(text: str) -> str:
-    return text if text == BASE else parse_hash(text)
-
-
-def parse_hash(text: str) -> str:
-    """Return `text` if it consists of 64 lowercase hex digits, and raise `ValueError` otherwise."""
-    if len(text) != 64 or set(text) - set("0123456789abcdef"):
-        raise ValueError(f"expected a hash of 64 hex digits, got {text[:70]!r}")
-    return text
+    recipe = msgspec.convert(stored, MergeRecipe, dec_hook=to_fraction)
+    hashes = [source.content_hash for source in recipe.sources]
+    hashes += [text for rule in recipe.take for text in rule.content_hashes if text != BASE]
+    for text in (recipe.base, recipe.mask, *hashes):
+        if text is not None and not re.fullmatch("[0-9a-f]{64}", text):
+            raise ValueError(f"expected a hash of 64 hex digits, got {text[:70]!r}")
+    return replace(recipe, strip_prefix=tuple(sorted(set(recipe.strip_prefix))))
 
 
 def parse_weight(text: str | float | Fraction, *, signed: bool = False) -> Fraction:

@@ -1,15 +1,22 @@
-"""The reports of a merge and of a dry run."""
+"""Report what a merge has done (`MergeReport`), or what it would do (`Preview`)."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
+from spikemesh.checkpoint.engine import Engine
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder
+from spikemesh.checkpoint.io.loader import describe_single_shards
+from spikemesh.checkpoint.plan.checks import describe_spectral_norm, describe_stripped_submodules
+from spikemesh.checkpoint.plan.prepare import PreparedMerge
+from spikemesh.checkpoint.plan.sources import BASE_INDEX
+from spikemesh.checkpoint.plan.tensors import MergedTensor, Plan
 from spikemesh.checkpoint.recipe import MergeRecipe
 
 
@@ -102,3 +109,81 @@ class Preview:
     warnings: tuple[str, ...]
     excluded: tuple[str, ...]
     ignored: Mapping[str, Mapping[str, str]]
+
+
+def build_report(prepared: PreparedMerge, engine: Engine, out: Path | None, start_time: float) -> MergeReport:
+    """Describe a merge that `engine` has finished. `start_time` comes from `time.monotonic`."""
+    plan = prepared.plan
+    return MergeReport(
+        out=out,
+        recipe=prepared.build_recipe(engine.content_hashes),
+        checksum=engine.checksum.hexdigest(),
+        sources={engine.content_hashes[i]: source.checkpoint.path for i, source in enumerate(prepared.sources)},
+        num_tensors=len(plan.tensors),
+        num_floats=sum(output.num_elements for output in prepared.outputs if output.dtype.kind == "float"),
+        num_nonzero=engine.nonzero.total(),
+        copies=_list_copies(prepared),
+        partial_tensors=plan.partial_tensors,
+        from_base=plan.from_base,
+        missing_from_base=plan.missing_from_base,
+        pruned=plan.pruned,
+        statistics=tuple(tensor.name for tensor in plan.tensors if tensor.is_statistic),
+        warnings=_list_warnings(prepared),
+        excluded=plan.excluded,
+        ignored=_list_ignored(prepared),
+        underflows=dict(sorted(engine.underflows.items())),
+        non_finite=dict(sorted(engine.non_finite.items())),
+        integer_conflicts=dict(sorted(engine.integer_conflicts.items())),
+        weights_rounded=prepared.weights_rounded,
+        bytes_read=prepared.input_bytes,
+        bytes_written=prepared.output_bytes,
+        seconds=time.monotonic() - start_time,
+    )
+
+
+def build_preview(prepared: PreparedMerge, aux_folder: AuxFolder | None) -> Preview:
+    """Describe a merge without running it."""
+    return Preview(
+        method=prepared.settings.method,
+        dtype=prepared.settings.dtype,
+        base=None if prepared.base is None else prepared.base.path,
+        weights={str(source.checkpoint.path): source.weight for source in prepared.sources},
+        copies=_list_copies(prepared),
+        aux_files=aux_folder,
+        tensors=tuple(_preview_tensor(tensor, prepared.plan) for tensor in prepared.plan.tensors),
+        result_bytes=prepared.output_bytes,
+        strip_prefix=prepared.settings.strip_prefix,
+        warnings=_list_warnings(prepared),
+        excluded=prepared.plan.excluded,
+        ignored=_list_ignored(prepared),
+    )
+
+
+def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
+    is_base = tensor.sources[0][0] == BASE_INDEX
+    tables = plan.tables
+    action = "averaged as running statistics" if tensor.is_statistic else "merged"
+    return PlannedTensor(
+        name=tensor.name,
+        dtype=tensor.result.dtype.name,
+        shape=tensor.result.shape,
+        action="kept from the base" if is_base else "copied" if tensor.copied else action,
+        sources=tuple(str(tables[index].checkpoint.path) for index, _ in tensor.sources),
+    )
+
+
+def _list_copies(prepared: PreparedMerge) -> dict[str, str]:
+    return {str(copy.path): str(source.checkpoint.path) for source in prepared.sources for copy in source.copies}
+
+
+def _list_ignored(prepared: PreparedMerge) -> dict[str, Mapping[str, str]]:
+    return {str(file.path): file.ignored for file in prepared.files.values() if file.ignored}
+
+
+def _list_warnings(prepared: PreparedMerge) -> tuple[str, ...]:
+    return (
+        *describe_single_shards(prepared.files.values()),
+        *prepared.conversion.warnings,
+        *describe_spectral_norm(prepared.plan),
+        *describe_stripped_submodules(prepared.plan, prepared.settings.strip_prefix),
+    )

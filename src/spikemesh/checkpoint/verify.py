@@ -10,14 +10,14 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.checkpoint.context import JobContext, PathLike
+from spikemesh.checkpoint.context import MergeContext, PathLike
 from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
+from spikemesh.checkpoint.engine import Engine
 from spikemesh.checkpoint.io.filenames import is_index
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.io.tiles import Bytes
-from spikemesh.checkpoint.job import MergeJob
-from spikemesh.checkpoint.plan.inputs import prepare_recorded
+from spikemesh.checkpoint.plan.prepare import PreparedMerge, prepare_recorded
 from spikemesh.checkpoint.recipe import MergeRecipe, read_recipe
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.utils.progress import SILENT, Progress
@@ -84,24 +84,13 @@ def verify(
         ()
     """
     check_is_list(inputs, "inputs")
-    with JobContext(progress, num_threads, converter=converter) as context:
+    with MergeContext(progress, num_threads, converter) as context:
         checkpoint = context.open(Path(merged))
         recipe = read_recipe(checkpoint.metadata, path=checkpoint.path)
         if recipe is None:
             raise CheckpointError(f"{merged} has no merge recipe in its metadata, so it cannot be verified.")
-        prepared = prepare_recorded(
-            context,
-            recipe,
-            [Path(path) for path in inputs],
-            base=None if base is None else Path(base),
-            mask=None if mask_from is None else Path(mask_from),
-        )
-        job = MergeJob(context, prepared, recipe)
-        differences = _compare_headers(checkpoint, job.outputs)
-        if not differences:
-            sink = _ComparingSink(checkpoint)
-            metadata = job.recompute(sink)
-            differences = [*sink.differences.values(), *_compare_metadata(checkpoint, metadata)]
+        prepared = prepare_recorded(context, recipe, inputs, base, mask_from)
+        differences = _compare_headers(checkpoint, prepared.outputs) or _compare_contents(context, checkpoint, prepared)
         return VerifyReport(
             recipe=recipe,
             num_tensors=len(checkpoint.tensors),
@@ -110,31 +99,30 @@ def verify(
         )
 
 
-class _ComparingSink:
-    """Receives the recomputed bytes, compares them with a checkpoint, and keeps each tensor's first mismatch."""
+def _compare_contents(context: MergeContext, merged: Checkpoint, prepared: PreparedMerge) -> list[Difference]:
+    """Repeat the merge, and return the first mismatch in each tensor and the mismatches in the metadata."""
+    differences: dict[str, Difference] = {}
+    lock = threading.Lock()
 
-    def __init__(self, merged: Checkpoint) -> None:
-        self._merged = merged
-        self._lock = threading.Lock()
-        self.differences: dict[str, Difference] = {}
-
-    def get_page_offset(self, name: str, start: int) -> int:
-        return 0
-
-    def write(self, name: str, start: int, data: Bytes) -> None:
-        tensor = self._merged.tensors[name]
-        actual = np.empty(len(data), np.uint8)
+    def compare(name: str, start: int, expected: Bytes) -> None:
+        tensor = merged.tensors[name]
+        actual = np.empty(len(expected), np.uint8)
         tensor.read(start, actual.data)
-        if np.array_equal(actual, data):
+        if np.array_equal(actual, expected):
             return
         element_bytes = tensor.dtype.size_bytes
-        offset = int(np.flatnonzero(actual != data)[0]) // element_bytes
+        offset = int(np.flatnonzero(actual != expected)[0]) // element_bytes
         byte_range = slice(offset * element_bytes, (offset + 1) * element_bytes)
         element = start // element_bytes + offset
-        difference = Difference(name, element, bytes(data[byte_range]).hex(), bytes(actual[byte_range]).hex())
-        with self._lock:
-            if name not in self.differences or element < self.differences[name].element:
-                self.differences[name] = difference
+        difference = Difference(name, element, bytes(expected[byte_range]).hex(), bytes(actual[byte_range]).hex())
+        with lock:
+            if name not in differences or element < differences[name].element:
+                differences[name] = difference
+
+    engine = Engine(prepared, compare, context.progress)
+    engine.run("verifying", context.num_threads)
+    metadata = prepared.build_metadata(prepared.settings, engine.checksum.hexdigest())
+    return [*differences.values(), *_compare_metadata(merged, metadata)]
 
 
 def _compare_headers(merged: Checkpoint, outputs: Sequence[TensorInfo]) -> list[Difference]:

@@ -2,6 +2,7 @@
 
 import math
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 ID_DIGITS = 10
@@ -11,6 +12,12 @@ ID_DIGITS = 10
 def format_count(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun: `1 tensor`, `2,000 tensors`."""
     return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+def format_list(items: Sequence[str], limit: int = 5) -> str:
+    """List the first few items and count the rest: `a, b, c, d, e and 3 more`."""
+    more = f" and {len(items) - limit} more" if len(items) > limit else ""
+    return ", ".join(items[:limit]) + more
 
 
 def format_bytes(num_bytes: float) -> str:

@@ -32,14 +32,6 @@ def find_scales(name: str, tensors: Mapping[str, Tensor]) -> list[str]:
     if not tensors[name].dtype.name.startswith("F8"):
         return []
     module = name.rpartition(".")[0]
-    return [other for other in tensors if _is_scale_of(other, name, module)]
-
-
-def _is_scale_of(candidate: str, fp8_name: str, module: str) -> bool:
-    """Match names such as `p.weight_scale`, `p.weight_scale_inv` and `p.weight.scale` for the tensor `p.weight`."""
-    return (
-        candidate != fp8_name
-        and candidate.startswith(module)
-        and "scale" in candidate[len(module) :].lower()
-        and (candidate.rpartition(".")[0] in (module, fp8_name))
-    )
+    # For the tensor `p.weight`, these are names such as `p.weight_scale`, `p.weight_scale_inv` and `p.weight.scale`.
+    siblings = [other for other in tensors if other != name and other.rpartition(".")[0] in (module, name)]
+    return [other for other in siblings if "scale" in other.removeprefix(module).lower()]

@@ -1,4 +1,4 @@
-"""Check that writing a merged checkpoint will not destroy other files or fill the disk.
+"""Check that writing a merged checkpoint will not destroy other files.
 
 `force` is the option that allows a merge to replace an existing output. The *stem* of a weight file is
 its name without the suffix and the shard number, such as `model`. An *index* is the JSON file that lists the shards of
@@ -81,17 +81,13 @@ def check_destination(out: Path, *, force: bool, shard_bytes: int | None = None)
     check_replaceable(out, None)
 
 
-def _would_replace(out: Path, checkpoint: Checkpoint) -> bool:
-    """Return whether writing `out` would delete a file of `checkpoint`, or a symlink through which it was opened."""
-    paths = [file.path for file in checkpoint.files]
-    locations = [*(path.resolve() for path in paths), *(path.parent.resolve() / path.name for path in paths)]
-    return any(location.is_relative_to(out.resolve()) for location in locations)
-
-
 def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
     """Refuse to overwrite an original, even with `force`. It is needed to verify, repeat or extend the merge."""
     for checkpoint in inputs:
-        if _would_replace(out, checkpoint):
+        # Neither a file of the checkpoint may be deleted, nor a symlink through which it was opened.
+        paths = [file.path for file in checkpoint.files]
+        locations = [*(path.resolve() for path in paths), *(path.parent.resolve() / path.name for path in paths)]
+        if any(location.is_relative_to(out.resolve()) for location in locations):
             raise CheckpointError(
                 f"writing {out} would destroy the input {checkpoint.path}, which cannot be recovered from the merge. "
                 "Choose another output name."

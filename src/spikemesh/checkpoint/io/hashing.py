@@ -24,10 +24,6 @@ from spikemesh.utils.progress import Progress
 
 CHUNK_BYTES = 1 << 20
 
-PLACEHOLDER_HASH = "0" * 64
-"""Stands in for a checkpoint's hash until its tensors have been read and the real hash is known."""
-
-
 HashFunction = Callable[[bytes | memoryview], bytes]
 
 CONTENT: HashFunction = lambda data: blake3(data).digest()  # noqa: E731
@@ -47,7 +43,8 @@ class TreeHash:
         self._tensors = tensors
         self._digest = function
         self._digest_size = len(function(b""))
-        self._chunk_hashes = {name: bytearray(self._digest_size * count_chunks(tensors[name])) for name in tensors}
+        num_chunks = {name: -(-tensor.size_bytes // CHUNK_BYTES) for name, tensor in tensors.items()}
+        self._chunk_hashes = {name: bytearray(self._digest_size * count) for name, count in num_chunks.items()}
 
     def add(self, name: str, start: int, data: Bytes) -> None:
         """Hash part of a tensor.
@@ -78,10 +75,6 @@ class TreeHash:
         return self._digest(header + self._chunk_hashes[name])
 
 
-def count_chunks(tensor: TensorInfo) -> int:
-    return -(-tensor.size_bytes // CHUNK_BYTES)
-
-
 def read_chunks(
     checkpoint: Checkpoint, visit: Callable[[Tensor, int, Bytes], None], progress: Progress, num_threads: int | None
 ) -> None:
@@ -97,13 +90,6 @@ def read_chunks(
     progress.begin(f"reading {checkpoint.path.name}", checkpoint.size_bytes)
     items = ((t, tile) for t in checkpoint.tensors.values() for tile in iter_tiles(t.size_bytes, CHUNK_BYTES))
     parallel_for_each(items, read, num_threads=num_threads)
-
-
-def hash_checkpoint(checkpoint: Checkpoint, function: HashFunction, progress: Progress, num_threads: int | None) -> str:
-    """Read every tensor of a checkpoint and return its hash in hexadecimal."""
-    tree = TreeHash(checkpoint.tensors, function)
-    read_chunks(checkpoint, lambda tensor, start, data: tree.add(tensor.name, start, data), progress, num_threads)
-    return tree.hexdigest()
 
 
 NUM_SAMPLED_TENSORS = 64

@@ -116,35 +116,22 @@ def _open_file(path: Path) -> Checkpoint:
         return open_torch(path)
     if head.startswith(LEGACY_MAGIC):
         return open_legacy_torch(path)
-    if _is_pickle(head):
+    # The 8-byte length that starts a safetensors file can look like a pickle by chance, but is followed by `{`.
+    if head[:1] == b"\x80" and head[1:2] in PICKLE_PROTOCOLS and head[8:9] != b"{":
         raise InvalidData(
             f"{path} is a plain pickle, which can run arbitrary code when loaded. Load it in a trusted environment and "
             "save it again with torch.save (version 1.6 or later) or as safetensors."
         )
-    _reject_unsupported_format(path, head)
-    return open_safetensors(path)
-
-
-def _reject_unsupported_format(path: Path, head: bytes) -> None:
-    text = head.lstrip().lower()
     for signatures, description in UNSUPPORTED_FORMATS:
-        if text.startswith(signatures):
+        if head.lstrip().lower().startswith(signatures):
             raise InvalidData(f"{path} is {description}")
+    return open_safetensors(path)
 
 
 def _require_file(path: Path) -> None:
     """Reject pipes and devices, because reading them could block or never end."""
     if not path.is_file():
         raise CheckpointError(f"{path} is not a regular file or a folder. Copy its contents into a regular file.")
-
-
-def _is_pickle(head: bytes) -> bool:
-    """Return whether a file that starts with `head` is a pickle.
-
-    A safetensors file starts with an 8-byte length, which can look like the start of a pickle by chance. A file whose
-    ninth byte is `{`, the start of a safetensors header, therefore does not count as a pickle.
-    """
-    return head[:1] == b"\x80" and head[1:2] in PICKLE_PROTOCOLS and head[8:9] != b"{"
 
 
 def _open_folder(folder: Path) -> Checkpoint:
@@ -225,7 +212,11 @@ def _collect_tensors(
     A tensor counts even if the index does not list it, because transformers loads it too. The index decides only
     between tensors of the same name.
     """
-    tensors = {name: _get_tensor(index_path, shards[file], name) for name, file in weight_map.items()}
+    tensors: dict[str, Tensor] = {}
+    for name, file in weight_map.items():
+        if name not in shards[file].tensors:
+            raise InvalidData(f"{index_path} lists tensor {name[:200]!r} in {file}, which does not contain it.")
+        tensors[name] = shards[file].tensors[name]
     ignored: dict[str, str] = {}
     for file, shard in shards.items():
         ignored |= {f"{file}: {name}": reason for name, reason in shard.ignored.items()}
@@ -251,9 +242,3 @@ def _open_shard(index_path: Path, name: str) -> Checkpoint:
     if not exists:
         raise CheckpointError(f"{index_path} lists {name}, which does not exist. Download the missing shard.")
     return _open_file(path)
-
-
-def _get_tensor(index_path: Path, shard: Checkpoint, name: str) -> Tensor:
-    if name not in shard.tensors:
-        raise InvalidData(f"{index_path} lists tensor {name[:200]!r} in {shard.path.name}, which does not contain it.")
-    return shard.tensors[name]

@@ -11,7 +11,7 @@ from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import ALL_DTYPES
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.safetensors_header import Header, read_header
+from spikemesh.utils.files.safetensors_header import read_header
 
 ELEMENT_BYTES = {name: dtype.size_bytes for name, dtype in ALL_DTYPES.items()}
 
@@ -23,24 +23,22 @@ def open_safetensors(path: Path) -> Checkpoint:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     with ExitStack() as stack:
         stack.callback(os.close, fd)
-        header = _read_header(path, fd, stamp.size)
+        try:
+            with os_errors("reading", path):
+                header = read_header(lambda offset, length: os.pread(fd, length, offset), stamp.size, ELEMENT_BYTES)
+        except InvalidData as error:
+            raise InvalidData(
+                f"{path} is not a valid safetensors file ({error}). Download or copy it again."
+            ) from error
         tensors = {}
         for name, stored in sorted(header.tensors.items()):
-            read = partial(read_exactly, path, fd, stored.start)
+            read = partial(_read_exactly, path, fd, stored.start)
             tensors[name] = Tensor(name=name, dtype=ALL_DTYPES[stored.dtype], shape=stored.shape, read=read)
         resources = stack.pop_all()
     return Checkpoint(path=path, tensors=tensors, metadata=header.metadata, files=(stamp,), resources=resources)
 
 
-def _read_header(path: Path, fd: int, file_bytes: int) -> Header:
-    try:
-        with os_errors("reading", path):
-            return read_header(lambda offset, length: os.pread(fd, length, offset), file_bytes, ELEMENT_BYTES)
-    except InvalidData as error:
-        raise InvalidData(f"{path} is not a valid safetensors file ({error}). Download or copy it again.") from error
-
-
-def read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview) -> None:
+def _read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview) -> None:
     """Fill `out` with a tensor's bytes. Raise `InvalidData` if the file ends first.
 
     `offset` is where the tensor begins in the file, and `start` is the first byte to read within the tensor.

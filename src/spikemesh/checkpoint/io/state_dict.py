@@ -58,35 +58,16 @@ def _copy(data: Bytes, start: int, out: memoryview) -> None:
     np.frombuffer(out, np.uint8)[:] = data[start : start + len(out)]
 
 
-class MemorySink:
-    """Collect the output of a merge in memory. This class stands in for `CheckpointWriter` to build a state dict."""
+def make_array(info: TensorInfo, data: Bytes, *, as_torch: bool) -> Any:
+    """Turn the raw bytes of an output tensor into a torch tensor or a NumPy array."""
+    if not as_torch:
+        return data.view(info.dtype.numpy).reshape(info.shape)
+    import torch
 
-    def __init__(self, outputs: Sequence[TensorInfo]) -> None:
-        self._tensors = outputs
-        self._data = {result.name: np.empty(result.size_bytes, np.uint8) for result in outputs}
-
-    def get_page_offset(self, name: str, start: int) -> int:
-        """Return 0. Callers use this method to align their buffers for disk writes, but memory needs no alignment."""
-        return 0
-
-    def write(self, name: str, start: int, data: Bytes) -> None:
-        self._data[name][start : start + len(data)] = data
-
-    def state_dict(self, *, as_torch: bool) -> dict[str, Any]:
-        """Return the output as torch tensors or NumPy arrays, sorted by name."""
-        make = self._as_torch if as_torch else self._as_numpy
-        return {result.name: make(result) for result in sorted(self._tensors, key=lambda result: result.name)}
-
-    def _as_numpy(self, result: TensorInfo) -> Any:
-        return self._data[result.name].view(result.dtype.numpy).reshape(result.shape)
-
-    def _as_torch(self, result: TensorInfo) -> Any:
-        import torch
-
-        dtype = next(name for name, safetensors_name in DTYPE_NAMES.items() if safetensors_name == result.dtype.name)
-        flat = torch.empty(result.num_elements, dtype=getattr(torch, dtype.removeprefix("torch.")), device="cpu")
-        flat.view(torch.uint8).numpy()[:] = self._data[result.name]
-        return flat.reshape(result.shape)
+    dtype = next(name for name, safetensors_name in DTYPE_NAMES.items() if safetensors_name == info.dtype.name)
+    flat = torch.empty(info.num_elements, dtype=getattr(torch, dtype.removeprefix("torch.")), device="cpu")
+    flat.view(torch.uint8).numpy()[:] = data
+    return flat.reshape(info.shape)
 
 
 def require_numpy_dtypes(outputs: Sequence[TensorInfo]) -> None:

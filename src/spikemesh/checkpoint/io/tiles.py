@@ -64,7 +64,7 @@ class Buffers:
 
 
 def parallel_for_each(
-    items: Iterable[Item], work: Callable[[Item, Buffers], None], *, num_threads: int | None = None
+    items: Iterable[Item], work: Callable[[Item, Buffers], object], *, num_threads: int | None = None
 ) -> None:
     """Call `work(item, buffers)` for every item on a thread pool.
 

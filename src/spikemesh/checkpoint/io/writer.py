@@ -26,7 +26,7 @@ import numpy as np
 
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.destination import check_replaceable, is_single_file, path_exists
-from spikemesh.checkpoint.io.filenames import DEFAULT_STEM, make_file_names, make_index_name
+from spikemesh.checkpoint.io.filenames import make_file_names, make_index_name
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import TensorInfo
 from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Bytes
@@ -135,15 +135,15 @@ class CheckpointWriter:
         tensors: Sequence[TensorInfo],
         placeholder: Mapping[str, str],
         *,
-        shard_bytes: int | None = None,
-        stem: str = DEFAULT_STEM,
-        aux_files: Mapping[str, AuxFile] | None = None,
-        force: bool = False,
+        shard_bytes: int | None,
+        stem: str,
+        aux_files: Mapping[str, AuxFile],
+        force: bool,
     ) -> None:
         self.out = out
         self._force = force
         self._is_file = is_single_file(out)
-        self._aux_files = {} if self._is_file or aux_files is None else aux_files
+        self._aux_files = aux_files
         self._stem = stem
         groups = _split_into_shards(tensors, shard_bytes)
         names = make_file_names(stem, len(groups))
@@ -195,7 +195,7 @@ class CheckpointWriter:
         with os_errors("writing", location.file.path):
             location.file.write(location.offset + start, data)
 
-    def finish(self, metadata: Mapping[str, str], aux_updates: Mapping[str, bytes] | None = None) -> None:
+    def finish(self, metadata: Mapping[str, str], aux_updates: Mapping[str, bytes]) -> None:
         """Write the headers and the shard index, and rename the output to its final path.
 
         Before the rename, each weight file is reopened to check its header. If an existing checkpoint will be replaced,
@@ -224,7 +224,7 @@ class CheckpointWriter:
                     file.sync()
                 _require_readable(file.path, entries, metadata)
             if not self._is_file:
-                self._finish_folder({} if aux_updates is None else aux_updates, durable)
+                self._finish_folder(aux_updates, durable)
             self._rename()
             fsync_path(self.out.parent)
         self._close()

@@ -16,8 +16,9 @@ from spikemesh.checkpoint.hf.tensor_names import TensorTable
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
 from spikemesh.checkpoint.io.destination import is_single_file
 from spikemesh.checkpoint.plan.config_checks import iter_token_tensors, parse_labels, read_labels, require_same_labels
-from spikemesh.checkpoint.plan.sources import PreparedMerge
-from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
+from spikemesh.checkpoint.plan.prepare import PreparedMerge
+from spikemesh.checkpoint.plan.sources import BASE_INDEX
+from spikemesh.checkpoint.plan.tensors import Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.hub import resolve_model_path
 from spikemesh.utils.units import quote_path
@@ -59,7 +60,7 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
     num_supplied = Counter(index for tensor in plan.tensors for index in tensor.operand_indices)
     models = []
     for index, source in enumerate(prepared.sources):
-        models += [(index, checkpoint) for checkpoint in (source.checkpoint, *source.aliases)]
+        models += [(index, checkpoint) for checkpoint in source.holders]
     if plan.base is not None:
         models.append((BASE_INDEX, plan.base.checkpoint))
     merged_inputs = {checkpoint.path for source in prepared.sources for checkpoint in source.merges}

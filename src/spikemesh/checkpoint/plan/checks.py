@@ -14,11 +14,11 @@ from spikemesh.checkpoint.hf.quantization import find_scales
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS, TensorTable, suggest_prefixes
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor
 from spikemesh.checkpoint.plan.config_checks import check_labels, check_vocabularies
-from spikemesh.checkpoint.plan.options import ResolvedOptions
-from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MAX_LISTED, MergedTensor, Plan
+from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MergedTensor, Plan
+from spikemesh.checkpoint.recipe import MergeRecipe
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import format_list, quote_path
 
 MAX_SCALE_BYTES = 64 << 20
 OTHER_FORMS = re.compile(
@@ -29,7 +29,7 @@ LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForCondit
 """Suffixes of the transformers architectures that have a language modeling head."""
 
 
-def check_plan(plan: Plan, options: ResolvedOptions, *, recorded: bool = False) -> None:
+def check_plan(plan: Plan, settings: MergeRecipe, *, recorded: bool) -> None:
     """Check that a planned merge is meaningful.
 
     Args:
@@ -42,8 +42,8 @@ def check_plan(plan: Plan, options: ResolvedOptions, *, recorded: bool = False) 
             be averaged.
     """
     _require_same_form(plan)  # This comes first, because it explains one cause of differing names.
-    if not options.keep_unmatched:
-        _require_matching_names(plan, options.strip_prefix)
+    if not settings.keep_unmatched:
+        _require_matching_names(plan, settings.strip_prefix)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
     _require_equal_shuffle_seeds(plan)
@@ -77,7 +77,7 @@ def _require_matching_names(plan: Plan, prefixes: Sequence[str]) -> None:
 
     # A base or a mask that matches nothing would be ignored without an error.
     input_names = {name for table in plan.inputs for name in table.tensors}
-    for extra, suffixes in ((plan.base, [""]), (plan.mask, ["", *MASK_SUFFIXES])):
+    for extra, suffixes in ((plan.base, [""]), (plan.mask, MASK_SUFFIXES)):
         if extra is not None and not any(name + suffix in extra.tensors for name in input_names for suffix in suffixes):
             raise _make_names_error(extra, extra.tensors, plan.inputs[0], plan.inputs[0].tensors, prefixes)
 
@@ -117,8 +117,7 @@ def _make_names_error(
 
 
 def _format_first_names(names: Collection[str]) -> str:
-    first = ", ".join(repr(name[:200]) for name in sorted(names)[:3]) or "no tensors"
-    return f"{first} and {len(names) - 3} more" if len(names) > 3 else first
+    return format_list([repr(name[:200]) for name in sorted(names)], limit=3) or "no tensors"
 
 
 def describe_stripped_submodules(plan: Plan, prefixes: Sequence[str]) -> tuple[str, ...]:
@@ -207,10 +206,9 @@ def _require_equal_scales(plan: Plan) -> None:
         for name in _find_differing_scales(tensor, plan)
     ]
     if differing:
-        more = f" and {len(differing) - MAX_LISTED} more" if len(differing) > MAX_LISTED else ""
         raise CheckpointError(
             "these FP8 tensors have different scales in different inputs, so they cannot be averaged: "
-            f"{', '.join(differing[:MAX_LISTED])}{more}.",
+            f"{format_list(differing)}.",
             hint="Merge the unquantized models, take these tensors from one input (--take PATTERN=INPUT), or "
             "exclude them (--exclude PATTERN).",
         )
@@ -259,11 +257,14 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
             continue
         for table in tables:
             embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)
+            if embedding is None:
+                continue
             # This model may lack the head because the head is tied, or because the model has no head at all. If this
             # model is an input and another input has the head, assume tying unless this model's config rules it out.
-            # In all other cases, the head counts as tied only if the config implies that (`is_tied`).
-            may_be_tied = in_inputs and table is not base and not _is_declared_untied(table.checkpoint)
-            if embedding is not None and (may_be_tied or is_tied(table.checkpoint)):
+            # In all other cases, the head counts as tied only if the config implies that (`_is_tied`).
+            declared_untied = load_config(table.checkpoint).get("tie_word_embeddings") is False
+            may_be_tied = in_inputs and table is not base and not declared_untied
+            if may_be_tied or _is_tied(table.checkpoint):
                 source = "INPUT" if in_inputs else "base"
                 raise CheckpointError(
                     f"{tensor.name[:200]!r} is missing from {table.checkpoint.path}, whose head seems to be tied to "
@@ -279,11 +280,7 @@ def _find_matching_embedding(head: MergedTensor, table: TensorTable) -> str | No
     return next((name for name in embeddings if table.tensors[name].shape == head.result.shape), None)
 
 
-def _is_declared_untied(checkpoint: Checkpoint) -> bool:
-    return load_config(checkpoint).get("tie_word_embeddings") is False
-
-
-def is_tied(checkpoint: Checkpoint) -> bool:
+def _is_tied(checkpoint: Checkpoint) -> bool:
     """Return whether config.json describes a model with an output head that is tied, explicitly or by default."""
     config = load_config(checkpoint)
     architectures = config.get("architectures")

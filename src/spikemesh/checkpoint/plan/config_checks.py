@@ -11,7 +11,8 @@ from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.checkpoint.plan.tensors import BASE_INDEX, Plan
+from spikemesh.checkpoint.plan.sources import BASE_INDEX
+from spikemesh.checkpoint.plan.tensors import Plan
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.units import quote_path
 
@@ -45,7 +46,7 @@ def parse_labels(config: Mapping[str, object]) -> tuple[str, ...]:
     return () if all(map(DEFAULT_LABEL.fullmatch, labels)) else labels
 
 
-def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
+def _has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
     """Return whether the tensor may have one row per label. A classifier can have any name, so the shape decides.
 
     Object detectors have another row for "no object", and a transposed matrix has one column per label.
@@ -57,7 +58,7 @@ def has_class_rows(tensor: TensorInfo, labels: Sequence[str]) -> bool:
 
 def require_same_labels(tensor: TensorInfo, models: Iterable[tuple[Path, Sequence[str]]], hint: str) -> None:
     """Raise `CheckpointError` if a row of `tensor` stands for different classes in the (path, labels) pairs."""
-    labeled = [(path, labels) for path, labels in models if has_class_rows(tensor, labels)]
+    labeled = [(path, labels) for path, labels in models if _has_class_rows(tensor, labels)]
     for (path, labels), (other_path, other_labels) in combinations(labeled, 2):
         for row, (label, other) in enumerate(zip_longest(labels, other_labels, fillvalue="")):
             # A label may change its case, unless that makes it another of the model's labels.

@@ -25,19 +25,17 @@ from spikemesh.checkpoint.hf.tied_and_pruned import (
     find_pruned,
 )
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo
-from spikemesh.checkpoint.plan.options import ResolvedOptions
-from spikemesh.checkpoint.recipe import DTYPES
+from spikemesh.checkpoint.plan.sources import BASE_INDEX, SourceCheckpoint
+from spikemesh.checkpoint.plan.take import ONLY_BASE, TakeRules
+from spikemesh.checkpoint.plan.weights import to_integer_weights
+from spikemesh.checkpoint.recipe import DTYPES, MergeRecipe
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES, DType, Method
 from spikemesh.kernels.merge.methods import METHODS
 
-MASK_NAMES = ("{}", "{}_mask", "{}.mask")
-"""The names that a tensor's mask may have in a mask file. `torch.nn.utils.prune` writes `weight_mask`."""
-MASK_SUFFIXES = tuple(template.removeprefix("{}") for template in MASK_NAMES[1:])
+MASK_SUFFIXES = ("", "_mask", ".mask")
+"""What a mask file may append to a tensor's name. `torch.nn.utils.prune` writes `weight_mask`."""
 MAX_LISTED = 5
-BASE_INDEX = -1
-"""The value that stands for the base wherever an index into the list of inputs is expected."""
-ONLY_BASE = frozenset({BASE_INDEX})
 STATISTICS = re.compile(r"(.*[._])?((running|moving)_(mean|var|variance|std)|exp_avg_sq|square_avg)", re.DOTALL)
 """Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop."""
 
@@ -102,13 +100,13 @@ class Plan:
 
     tensors: Sequence[MergedTensor]
     inputs: Sequence[TensorTable]
-    base: TensorTable | None = None
-    mask: TensorTable | None = None
-    excluded: tuple[str, ...] = ()
-    from_base: tuple[str, ...] = ()
-    taken: frozenset[str] = frozenset()
+    base: TensorTable | None
+    mask: TensorTable | None
+    excluded: tuple[str, ...]
+    from_base: tuple[str, ...]
+    taken: frozenset[str]
     """Names of the tensors that a take rule matches."""
-    pruned: tuple[str, ...] = ()
+    pruned: tuple[str, ...]
 
     def add_copy(self, tensor: Tensor) -> Plan:
         """Return a plan that also writes `tensor`. It counts as coming from an input that is used anyway."""
@@ -129,11 +127,6 @@ class Plan:
         return () if self.base is None else tuple(t.name for t in merged if t.name not in self.base.tensors)
 
     @property
-    def statistics(self) -> tuple[str, ...]:
-        """The running statistics that are averaged."""
-        return tuple(tensor.name for tensor in self.tensors if tensor.is_statistic)
-
-    @property
     def partial_tensors(self) -> Mapping[str, tuple[str, ...]]:
         """Maps each tensor that only some inputs have to the paths of those inputs."""
         result = {}
@@ -145,11 +138,12 @@ class Plan:
 
 
 def plan_merge(
-    inputs: Sequence[Checkpoint],
-    options: ResolvedOptions,
+    inputs: Sequence[SourceCheckpoint],
+    settings: MergeRecipe,
+    take: TakeRules,
     *,
-    base: Checkpoint | None = None,
-    mask: Checkpoint | None = None,
+    base: Checkpoint | None,
+    mask: Checkpoint | None,
 ) -> Plan:
     """Match tensor names across the inputs, the base and the mask, and plan every output tensor.
 
@@ -158,10 +152,10 @@ def plan_merge(
     """
     # Step 1: remove the prefixes that the user named. All files lose the same prefixes, so a tensor's new name does not
     # depend on which other files take part, or on their order.
-    models = [*inputs] if base is None else [*inputs, base]
-    _require_prefixes_match(options.strip_prefix, models if mask is None else [*models, mask])
-    all_tables = [make_table(model, options.strip_prefix) for model in models]
-    mask_table = None if mask is None else make_table(mask, options.strip_prefix)
+    models = [source.checkpoint for source in inputs] + ([] if base is None else [base])
+    _require_prefixes_match(settings.strip_prefix, models if mask is None else [*models, mask])
+    all_tables = [make_table(model, settings.strip_prefix) for model in models]
+    mask_table = None if mask is None else make_table(mask, settings.strip_prefix)
 
     # Step 2: one file may store a weight as `weight_orig` and `weight_mask`, and another as a plain `weight`. One file
     # may store a tied weight under both of its names, and another under only one. Give all tables the same form.
@@ -172,18 +166,26 @@ def plan_merge(
 
     # Step 3: tensors with equal names are now the same parameter. Each name becomes one output tensor, which is
     # computed from the tables that have the name. `checks` later refuses the plan if that would mix two spellings.
-    planner = _Planner(tables, base_table, mask_table, options)
+    names = sorted({name for table in all_tables for name in table.tensors})
+    excluded = {name for pattern in settings.exclude for name in _select(pattern, names)}
+    allowed = {name: indices for pattern, indices in take for name in _select(pattern, names)}  # The last rule wins.
+    planner = _Planner(inputs, tables, base_table, mask_table, settings)
+    planned = [tensor for name in names if name not in excluded for tensor in planner.plan(name, allowed.get(name))]
+    planner.raise_conflicts()
+    if not planned:
+        raise CheckpointError(
+            "there are no tensors to merge. The inputs are empty, or all of their tensors are excluded."
+        )
     pruning_masks = {name + PRUNING_MASK_SUFFIX for name in pruned}
-    planned = planner.plan_tensors()
     planned = [_make_mask_union(tensor) if tensor.name in pruning_masks else tensor for tensor in planned]
     return Plan(
         tensors=planned,
         inputs=tables,
         base=base_table,
         mask=mask_table,
-        excluded=tuple(planner.excluded),
+        excluded=tuple(sorted(excluded)),
         from_base=tuple(t.name for t in planned if t.sources[0][0] == BASE_INDEX),
-        taken=frozenset(t.name for t in planned if options.get_allowed_sources(t.name) is not None),
+        taken=frozenset(allowed),
         pruned=tuple(sorted(pruned)),
     )
 
@@ -195,6 +197,15 @@ def _require_prefixes_match(prefixes: Sequence[str], checkpoints: Sequence[Check
         if not any(name.startswith(prefix) for name in names):
             first = ", ".join(name[:200] for name in sorted(names)[:MAX_LISTED])
             raise CheckpointError(f"no tensor name starts with {prefix[:200]!r}. The first names are {first}.")
+
+
+def _select(pattern: str, names: Sequence[str]) -> list[str]:
+    """Return the names that match `pattern`. Reject a pattern that matches none, because it is probably a typo."""
+    selected = list(filter(compile_patterns([pattern]).match, names))
+    if not selected:
+        first = ", ".join(names[:MAX_LISTED])
+        raise CheckpointError(f"no tensor name matches {pattern[:200]!r}. The first names are {first}.")
+    return selected
 
 
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:
@@ -217,17 +228,15 @@ def _make_average(tensor: MergedTensor) -> MergedTensor:
         tensor = replace(tensor, sources=((BASE_INDEX, tensor.base),), weights=(1,), base=None)
     else:
         tensor = replace(tensor, weights=(1,) * len(tensor.sources))
-    return replace(tensor, method=_choose_averaging_method(tensor), is_statistic=True)
 
-
-def _choose_averaging_method(tensor: MergedTensor) -> Method:
-    """Return a method whose result lies between the values of the inputs and the base, given positive weights."""
+    # Choose a method whose result lies between the values of the inputs and the base.
     if tensor.base is None or tensor.method == Method.MEAN:
-        return Method.MEAN
-    only_interpolates = tensor.method == Method.SUM and sum(tensor.weights) <= tensor.divisor
-    if only_interpolates:
-        return Method.SUM
-    return Method.ACTIVE_MEAN  # An input that has kept the base's statistics must not dilute the others.
+        method = Method.MEAN
+    elif tensor.method == Method.SUM and sum(tensor.weights) <= tensor.divisor:  # Such a sum only interpolates.
+        method = Method.SUM
+    else:
+        method = Method.ACTIVE_MEAN  # An input that has kept the base's statistics must not dilute the others.
+    return replace(tensor, method=method, is_statistic=True)
 
 
 class _Planner:
@@ -235,51 +244,37 @@ class _Planner:
 
     def __init__(
         self,
+        sources: Sequence[SourceCheckpoint],
         inputs: Sequence[TensorTable],
         base: TensorTable | None,
         mask: TensorTable | None,
-        options: ResolvedOptions,
+        settings: MergeRecipe,
     ) -> None:
+        self._sources = sources
         self._inputs = inputs
         self._base = base
         self._mask = mask
-        self._options = options
+        self._settings = settings
+        self._weights, self._divisor = to_integer_weights(source.weight for source in sources)
         self._conflicts: list[str] = []
         self._needs_dtype = False
         self._has_shape_conflict = False
-        self.excluded: list[str] = []
 
-    def plan_tensors(self) -> list[MergedTensor]:
-        names = {name for table in self._inputs for name in table.tensors}
-        if self._base is not None:
-            names |= self._base.tensors.keys()
-        _require_patterns_match(self._options, names)
-        planned = [tensor for name in sorted(names) for tensor in self._plan_tensor(name)]
-        self._raise_conflicts()
-        if not planned:
-            raise CheckpointError(
-                "there are no tensors to merge. The inputs are empty, or all of their tensors are excluded."
-            )
-        return planned
+    def plan(self, name: str, allowed: frozenset[int] | None) -> Iterator[MergedTensor]:
+        """Yield the plan for one tensor, or nothing if it has a conflict.
 
-    def _plan_tensor(self, name: str) -> Iterator[MergedTensor]:
-        """Yield the plan for one tensor, or nothing if it is excluded or has a conflict."""
-        options = self._options
-        if options.is_excluded(name):
-            self.excluded.append(name)
-            return
+        `allowed` holds the inputs that a take rule restricts this tensor to, or is None if no rule matches.
+        """
         sources = [(i, table.tensors[name]) for i, table in enumerate(self._inputs) if name in table.tensors]
         base_tensor = self._base.tensors.get(name) if self._base is not None else None
-        allowed = options.get_allowed_sources(name)
-        is_restricted = allowed is not None  # The user has said which inputs may supply this tensor.
         if allowed is not None:
             sources = [(index, tensor) for index, tensor in sources if index in allowed]
-        is_from_base = allowed == ONLY_BASE if is_restricted else not sources
+        is_from_base = not sources if allowed is None else allowed == ONLY_BASE
         if base_tensor is not None and is_from_base:
             yield self._plan_copy(name, BASE_INDEX, base_tensor)
         elif not sources:
             self._conflicts.append(f"{name[:200]!r} is missing from the input that was selected for it")
-        elif len(sources) == 1 and is_restricted:
+        elif len(sources) == 1 and allowed is not None:
             yield self._plan_copy(name, *sources[0])
         elif self._check_compatible(name, sources, base_tensor):
             planned = self._plan_combination(name, sources, base_tensor)
@@ -292,28 +287,27 @@ class _Planner:
     def _plan_combination(
         self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None
     ) -> MergedTensor:
-        weights, divisor = self._options.integer_weights
         first = sources[0][1]
         is_float = first.dtype.kind == "float"
-        bases = (base_tensor,) if base_tensor is not None and is_float else ()
-        promoted_dtype = _promote_dtypes(
-            [*(tensor.dtype for _, tensor in sources), *(tensor.dtype for tensor in bases)]
-        )
-        merge_dtype = promoted_dtype if is_float else first.dtype
+        base = base_tensor if is_float else None
+        dtypes = {tensor.dtype for _, tensor in sources} | (set() if base is None else {base.dtype})
+        merge_dtype = first.dtype
+        if len(dtypes) > 1:  # Only floats can differ here. Merge them in a dtype that represents all values exactly.
+            merge_dtype = ALL_DTYPES["F64" if ALL_DTYPES["F64"] in dtypes else "F32"]
         return MergedTensor(
             result=TensorInfo(name=name, dtype=self._get_output_dtype(merge_dtype), shape=first.shape),
             dtype=merge_dtype,
             sources=tuple(sources),
-            weights=[weights[index] for index, _ in sources],
-            divisor=divisor,
-            method=METHODS[self._options.method],
-            base=base_tensor if is_float else None,
-            mask=self._find_mask(name, first) if is_float and self._mask is not None else None,
+            weights=[self._weights[index] for index, _ in sources],
+            divisor=self._divisor,
+            method=METHODS[self._settings.method],
+            base=base,
+            mask=self._find_mask(name, first) if is_float else None,
             integers=self._choose_integer_policy(name, sources),
         )
 
     def _get_output_dtype(self, input_dtype: DType) -> DType:
-        option = self._options.dtype
+        option = self._settings.dtype
         return ALL_DTYPES[DTYPES[option]] if input_dtype.kind == "float" and option != "keep" else input_dtype
 
     def _choose_integer_policy(self, name: str, sources: Sequence[tuple[int, Tensor]]) -> str | int:
@@ -322,14 +316,15 @@ class _Planner:
         With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
         For a larger tensor, the policy is "refuse".
         """
-        options = self._options
         if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
             return "quantized"
-        if options.integers == "counters":  # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
+        if (
+            self._settings.integers == "counters"
+        ):  # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
             return "max" if sources[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val") else "refuse"
-        if options.integers == "first":
-            return min((index for index, _ in sources), key=options.ranks.__getitem__)
-        return options.integers
+        if self._settings.integers == "first":
+            return min((index for index, _ in sources), key=lambda index: self._sources[index].content_hash or "")
+        return self._settings.integers
 
     def _check_compatible(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
         """Return whether the tensors' shapes and dtypes can be merged, and record a conflict if they cannot."""
@@ -341,17 +336,18 @@ class _Planner:
         same_shape = len({tensor.shape for _, tensor in operands}) == 1
         dtypes = {tensor.dtype for _, tensor in operands}
         if len(dtypes) > 1 and all(dtype.kind == "float" for dtype in dtypes):
-            if same_shape and self._options.dtype != "keep":
+            if same_shape and self._settings.dtype != "keep":
                 return True
-            self._needs_dtype |= self._options.dtype == "keep"
+            self._needs_dtype |= self._settings.dtype == "keep"
         self._has_shape_conflict |= not same_shape
         self._conflicts.append(f"{name[:200]!r} is " + ", ".join(f"{t.describe()} in {c.path}" for c, t in operands))
         return False
 
     def _find_mask(self, name: str, tensor: Tensor) -> Tensor | None:
-        assert self._mask is not None
+        if self._mask is None:
+            return None
         masks = self._mask.tensors
-        result = next((masks[n] for template in MASK_NAMES if (n := template.format(name)) in masks), None)
+        result = next((masks[name + suffix] for suffix in MASK_SUFFIXES if name + suffix in masks), None)
         if result is not None and result.shape != tensor.shape:
             raise CheckpointError(
                 f"the mask for {name[:200]!r} in {self._mask.checkpoint.path} is {result.describe()}, but the tensor "
@@ -359,7 +355,8 @@ class _Planner:
             )
         return result
 
-    def _raise_conflicts(self) -> None:
+    def raise_conflicts(self) -> None:
+        """Raise `CheckpointError` if any tensor could not be planned."""
         if not self._conflicts:
             return
         more = f" And {len(self._conflicts) - MAX_LISTED} more." if len(self._conflicts) > MAX_LISTED else ""
@@ -374,20 +371,3 @@ class _Planner:
             hint=f"{hint} You can also exclude these tensors (--exclude PATTERN), or take them from one input "
             "(--take PATTERN=INPUT).",
         )
-
-
-def _promote_dtypes(dtypes: Sequence[DType]) -> DType:
-    """Return a floating-point dtype that represents every value of the given dtypes exactly."""
-    if len(set(dtypes)) == 1:
-        return dtypes[0]
-    return ALL_DTYPES["F64" if any(dtype.name == "F64" for dtype in dtypes) else "F32"]
-
-
-def _require_patterns_match(options: ResolvedOptions, names: set[str]) -> None:
-    """Reject a pattern that matches no tensor name, because it is probably a typo."""
-    patterns = [*options.exclude, *(rule[0] for rule in options.take)]
-    for pattern in dict.fromkeys(patterns):
-        match = compile_patterns([pattern]).match
-        if not any(map(match, names)):
-            first = ", ".join(sorted(names)[:MAX_LISTED])
-            raise CheckpointError(f"no tensor name matches {pattern[:200]!r}. The first names are {first}.")

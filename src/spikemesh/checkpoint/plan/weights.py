@@ -90,7 +90,7 @@ def _fits_kernel(integers: Sequence[int], divisor: int) -> bool:
     return size * (2 if min(integers, default=1) < 0 else 1) <= MAX_WEIGHT
 
 
-def reduce_ratio(weights: Sequence[Fraction]) -> list[Fraction]:
+def _reduce_ratio(weights: Sequence[Fraction]) -> list[Fraction]:
     """Reduce weights to the smallest integers with the same ratio, so that 2:4 and 1:2 give identical outputs."""
     integers, _ = _to_common_divisor(weights)
     common = math.gcd(*integers)
@@ -107,7 +107,7 @@ def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fr
     Raises:
         ValueError: If a weight would round to zero.
     """
-    exact = list(weights) if absolute else reduce_ratio(weights)
+    exact = list(weights) if absolute else _reduce_ratio(weights)
     if _fits_kernel(*_to_common_divisor(exact)):
         return exact, False
     num_bits = MAX_WEIGHT.bit_length() - 3 - math.ceil(sum(map(abs, exact)) + 1).bit_length()
@@ -115,4 +115,4 @@ def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fr
     rounded = [round(weight * unit) / unit for weight in exact]
     if 0 in rounded:
         raise ValueError("one weight is so small relative to the others that it rounds to 0. Remove that checkpoint.")
-    return (rounded if absolute else reduce_ratio(rounded)), True
+    return (rounded if absolute else _reduce_ratio(rounded)), True

@@ -68,11 +68,11 @@ def lif_forward(
         v: Receives the final potentials [B, N].
         y: Receives the events [L, B, N].
     """
-    layout = _Layout(x)
+    feature_major = not x.flags.c_contiguous
     unit = get_event_unit(max_event)
-    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, max_event, unit
-    outputs = layout.flatten(y), layout.flatten(v)
-    native.lif_forward(*inputs, *outputs, *layout.arguments, num_threads)
+    inputs = *_flatten(feature_major, x, v0), leak, threshold, max_event, unit
+    outputs = _flatten(feature_major, y, v)
+    native.lif_forward(*inputs, *outputs, *x.shape[:2], feature_major, num_threads)
 
 
 def lif_backward(
@@ -97,30 +97,27 @@ def lif_backward(
     store them. `surrogate_slope` is the slope of the arctangent surrogate gradient. The gradients of `leak` and
     `threshold` are summed in double precision, in an order that does not depend on `num_threads`.
     """
-    layout = _Layout(x)
+    feature_major = not x.flags.c_contiguous
     unit = get_event_unit(max_event)
-    inputs = layout.flatten(x), layout.flatten_optional(v0), leak, threshold, max_event, unit, surrogate_slope
-    output_grads = layout.flatten(grad_y), layout.flatten_optional(grad_v)
-    input_grads = layout.flatten(grad_x), layout.flatten_optional(grad_v0), grad_leak, grad_threshold
-    native.lif_backward(*inputs, *output_grads, *input_grads, *layout.arguments, num_threads)
+    inputs = *_flatten(feature_major, x, v0), leak, threshold, max_event, unit, surrogate_slope
+    output_grads = _flatten(feature_major, grad_y, grad_v)
+    input_grads = *_flatten(feature_major, grad_x, grad_v0), grad_leak, grad_threshold
+    native.lif_backward(*inputs, *output_grads, *input_grads, *x.shape[:2], feature_major, num_threads)
 
 
-class _Layout:
-    """The memory layout of a call, which is detected from `x` and enforced for the other arrays."""
-
-    def __init__(self, x: Floats) -> None:
-        self.feature_major = not x.flags.c_contiguous
-        self.arguments = (x.shape[0], x.shape[1], self.feature_major)
-
-    def flatten_optional(self, array: Floats | None) -> Floats | None:
-        return None if array is None else self.flatten(array)
-
-    def flatten(self, array: Floats) -> Floats:
-        view = array
-        if self.feature_major:
-            view = array.transpose(2, 0, 1) if array.ndim == 3 else array.T
-        if not view.flags.c_contiguous:
+def _flatten(feature_major: bool, *arrays: Floats | None) -> list[Floats | None]:
+    """Return a flat view of each array, after checking that it has the layout of the call. None stays None."""
+    views: list[Floats | None] = []
+    for array in arrays:
+        if array is None:
+            views.append(None)
+            continue
+        stored = array
+        if feature_major:
+            stored = array.transpose(2, 0, 1) if array.ndim == 3 else array.T
+        if not stored.flags.c_contiguous:
             raise ValueError(
                 f"expected all arrays to be stored as [L, B, N] or all as [N, L, B], got strides {array.strides}"
             )
-        return view.reshape(-1)
+        views.append(stored.reshape(-1))
+    return views

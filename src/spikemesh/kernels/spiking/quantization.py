@@ -97,7 +97,8 @@ def quantize_blocks(blocks: Floats, dtype: WeightDType) -> QuantizedTensor:
     for block in blocks:
         largest = np.maximum(block.max(axis=0), -block.min(axis=0))
         scale = _search_scale(block, largest) if dtype is WeightDType.INT4 else _compute_scale(largest, dtype)
-        values.append(_pack(_round(block, scale, dtype).astype(np.int8), dtype))
+        integers = _round(block, scale, dtype).astype(np.int8)
+        values.append(pack_int4(integers) if dtype is WeightDType.INT4 else integers)
         scales.append(scale)
     return QuantizedTensor(np.stack(values), np.stack(scales))
 
@@ -126,7 +127,3 @@ def _compute_scale(largest: Floats, dtype: WeightDType) -> Floats:
 def _round(weights: Floats, scale: Floats, dtype: WeightDType) -> Floats:
     rounded: Floats = np.rint(weights / scale).clip(-dtype.max_value, dtype.max_value)
     return rounded
-
-
-def _pack(integers: Integers, dtype: WeightDType) -> npt.NDArray[Any]:
-    return pack_int4(integers) if dtype is WeightDType.INT4 else integers

@@ -20,11 +20,7 @@ def compute_merkle_root(hashes: Sequence[bytes]) -> bytes:
         raise ValueError("a Merkle root needs at least one hash")
     level = list(hashes)
     while len(level) > 1:
-        level = _hash_level(level)
+        pairs = [blake3(left + right).digest() for left, right in zip(level[::2], level[1::2], strict=False)]
+        unpaired = level[-1:] if len(level) % 2 else []
+        level = pairs + unpaired
     return blake3(len(hashes).to_bytes(8, "little") + level[0]).digest()
-
-
-def _hash_level(level: list[bytes]) -> list[bytes]:
-    """Return the next level of the tree."""
-    pairs = [blake3(left + right).digest() for left, right in zip(level[::2], level[1::2], strict=False)]
-    return pairs + level[len(level) - len(level) % 2 :]

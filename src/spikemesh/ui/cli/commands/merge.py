@@ -7,20 +7,16 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from spikemesh.kernels.merge.methods import METHODS, SUMMARIES
 from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.render.dry_run import print_dry_run
-from spikemesh.ui.cli.render.merge import print_merge_report
+from spikemesh.ui.cli.render.merge import print_dry_run, print_merge_report
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.system import treat_termination_as_interrupt
-
-if TYPE_CHECKING:
-    from spikemesh.checkpoint import MergeKwargs
 
 UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 
@@ -199,9 +195,13 @@ def merge(
     treat_termination_as_interrupt()  # Partial output is then cleaned up.
     shard_bytes = None if shard_size is None else parse_size(shard_size)
     inputs = [find_model(path) for path in inputs]
-    sources = [find_model(path) for path in source or ()]
-    base = base and find_model(base)
-    options: MergeKwargs = {
+    arguments: dict[str, Any] = {  # A dry run takes these too.
+        "out": out,
+        "sources": [find_model(path) for path in source or ()],
+        "base": base and find_model(base),
+        "mask_from": mask_from,
+        "weights": weight,
+        "aux_from": aux_from,
         "method": method,
         "dtype": dtype,
         "no_expand": no_expand,
@@ -226,31 +226,9 @@ def merge(
         )
     if dry_run:
         with show_progress(hidden=as_json) as progress, usage_errors():
-            plan = merging.preview(
-                inputs,
-                out=out,
-                sources=sources,
-                base=base,
-                mask_from=mask_from,
-                weights=weight,
-                aux_from=aux_from,
-                progress=progress,
-                **options,
-            )
+            plan = merging.preview(inputs, progress=progress, **arguments)
         print_dry_run(plan, as_json=as_json)
-        return
-    with show_progress(hidden=as_json) as progress, usage_errors():
-        report = merging.merge(
-            inputs,
-            out=out,
-            sources=sources,
-            base=base,
-            mask_from=mask_from,
-            weights=weight,
-            aux_from=aux_from,
-            shard_bytes=shard_bytes,
-            force=force,
-            progress=progress,
-            **options,
-        )
-    print_merge_report(report, as_json=as_json)
+    else:
+        with show_progress(hidden=as_json) as progress, usage_errors():
+            report = merging.merge(inputs, shard_bytes=shard_bytes, force=force, progress=progress, **arguments)
+        print_merge_report(report, as_json=as_json)

@@ -1,32 +1,40 @@
-"""Print the report of a merge. A *weight* here is a source's merge coefficient."""
+"""Print the report of a merge, or the plan of a dry run. A *weight* here is a source's merge coefficient."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import fields
 from typing import TYPE_CHECKING
 
-from spikemesh.ui.cli.render.auxiliary_files import build_aux_json, print_aux_files
-from spikemesh.ui.cli.render.text import (
-    describe_copy,
-    describe_ignored,
-    escape_name,
-    format_names,
-    print_json,
-    print_warnings,
-    select_fields,
-)
+from spikemesh.ui.cli.render.text import describe_ignored, escape_name, format_names, print_json, select_fields
 from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
-    from spikemesh.checkpoint import MergeReport
+    from spikemesh.checkpoint import MergeReport, Preview
+    from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder
+    from spikemesh.checkpoint.hf.model_config import ConfigChange
 
 
 def print_merge_report(report: MergeReport, *, as_json: bool) -> None:
-    """Print a merge report as text or JSON."""
+    """Print what a merge has done."""
     if as_json:
         print_json(_build_json(report))
-    else:
-        _print_summary(report)
+        return
+    rate = (report.bytes_read + report.bytes_written) / max(report.seconds, 1e-9)
+    print(
+        f"{escape_name(str(report.out))}: {format_count(report.num_tensors, 'tensor')}, "
+        f"{format_bytes(report.bytes_written)}, {report.density:.1%} nonzero; {report.recipe.method} of "
+        f"{format_count(len(report.sources), 'checkpoint')} in {report.seconds:.1f} s ({format_bytes(rate)}/s)."
+    )
+    for source in sorted(report.recipe.sources):
+        path = escape_name(report.sources[source.content_hash])
+        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")
+    for line in _iter_notes(report):
+        print(line)
+    _print_aux_files(report.aux_files, report.config_changes)
+    for warning in report.warnings:
+        print(f"Warning: {escape_name(warning)}")
 
 
 def _build_json(report: MergeReport) -> dict[str, object]:
@@ -42,25 +50,9 @@ def _build_json(report: MergeReport) -> dict[str, object]:
         **select_fields(report, "num_tensors", "density", "partial_tensors", "from_base", "missing_from_base"),
         **select_fields(report, "pruned", "excluded", "integer_conflicts", "non_finite", "ignored", "underflows"),
         **select_fields(report, "statistics", "warnings"),
-        "aux_files": build_aux_json(report.aux_files, report.config_changes),
+        "aux_files": _build_aux_json(report.aux_files, report.config_changes),
         **select_fields(report, "bytes_read", "bytes_written", "seconds"),
     }
-
-
-def _print_summary(report: MergeReport) -> None:
-    rate = (report.bytes_read + report.bytes_written) / max(report.seconds, 1e-9)
-    print(
-        f"{escape_name(str(report.out))}: {format_count(report.num_tensors, 'tensor')}, "
-        f"{format_bytes(report.bytes_written)}, {report.density:.1%} nonzero; {report.recipe.method} of "
-        f"{format_count(len(report.sources), 'checkpoint')} in {report.seconds:.1f} s ({format_bytes(rate)}/s)."
-    )
-    for source in sorted(report.recipe.sources):
-        path = escape_name(report.sources[source.content_hash])
-        print(f"  weight {source.weight}  hash {source.content_hash[:16]}  {path}")
-    for line in _iter_notes(report):
-        print(line)
-    print_aux_files(report.aux_files, report.config_changes)
-    print_warnings(report.warnings)
 
 
 def _iter_notes(report: MergeReport) -> Iterator[str]:
@@ -69,7 +61,7 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
 
     recipe = report.recipe
     for path, original in report.copies.items():
-        yield describe_copy(path, original)
+        yield f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (any --weight values add up)."
     if recipe.base is not None and recipe.base in report.sources:
         yield f"{escape_name(report.sources[recipe.base])} is identical to the base, so it contributes no change."
     if recipe.strip_prefix:
@@ -104,3 +96,65 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
     if report.underflows:
         count = sum(report.underflows.values())
         yield f"{count} values were too small for {recipe.dtype} and became zero, in {format_names(report.underflows)}."
+
+
+def print_dry_run(plan: Preview, *, as_json: bool) -> None:
+    """Print what a merge would do."""
+    if as_json:
+        result = {field.name: getattr(plan, field.name) for field in fields(plan)}
+        print_json(result | {"aux_files": _build_aux_json(plan.aux_files)})
+        return
+    print(
+        f"Would write {format_count(len(plan.tensors), 'tensor')}, {format_bytes(plan.result_bytes)}; "
+        f"{plan.method} of {format_count(len(plan.weights), 'checkpoint')}. Nothing was written."
+    )
+    for path, weight in plan.weights.items():
+        print(f"  weight {weight}  {escape_name(path)}")
+    for path, original in plan.copies.items():
+        print(f"{escape_name(path)} is a copy of {escape_name(original)}.")
+    if plan.strip_prefix:
+        print(f"Would remove from the start of tensor names: {', '.join(map(repr, plan.strip_prefix))}.")
+
+    # Tensors that are produced in the same way from the same files share a line.
+    groups = defaultdict(list)
+    for tensor in plan.tensors:
+        groups[tensor.action, tensor.sources].append(tensor.name)
+    for (action, sources), names in groups.items():
+        origins = ", ".join(map(escape_name, sources))
+        print(f"{len(names)} {action}, from {origins}: {format_names(names)}.")
+
+    if plan.excluded:
+        print(f"Would exclude {format_count(len(plan.excluded), 'tensor')}: {format_names(plan.excluded)}.")
+    for path, reasons in plan.ignored.items():
+        for line in describe_ignored(path, reasons):
+            print(line)
+    _print_aux_files(plan.aux_files)
+    for warning in plan.warnings:
+        print(f"Warning: {escape_name(warning)}")
+
+
+def _build_aux_json(aux: AuxFolder | None, changes: Sequence[ConfigChange] = ()) -> dict[str, object] | None:
+    """Return the value of `aux_files` in a JSON report."""
+    if aux is None:
+        return None
+    return {
+        **select_fields(aux, "folder", "skipped", "submodels"),
+        "files": sorted(aux.files),
+        "config_changes": changes,
+    }
+
+
+def _print_aux_files(aux: AuxFolder | None, changes: Sequence[ConfigChange] = ()) -> None:
+    """Print where the auxiliary files come from, what was updated in `config.json`, and what was skipped."""
+    if aux is None:
+        return
+    folder = escape_name(aux.folder)
+    if aux.files:
+        print(f"Config and tokenizer files come from {folder}: {format_names(sorted(aux.files))}.")
+    for change in changes:
+        print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
+    if aux.skipped:
+        print(f"Not copied from {folder}: {format_names(aux.skipped)}.")
+    if aux.submodels:
+        submodels = format_names(aux.submodels)
+        print(f"These subfolders of {folder} have their own weights, and must be merged separately: {submodels}.")

@@ -24,11 +24,6 @@ def format_names(names: Collection[str]) -> str:
     return ", ".join(map(escape_name, islice(names, MAX_LISTED))) + more
 
 
-def describe_copy(path: str, original: str) -> str:
-    """Return the notice that `path` has the same content as `original` and is merged only once."""
-    return f"{escape_name(path)} is a copy of {escape_name(original)} and counts once (any --weight values add up)."
-
-
 def describe_ignored(path: str, reasons: Mapping[str, str]) -> Iterator[str]:
     """Yield one line for each reason why entries of a checkpoint, such as `epoch`, were skipped."""
     for reason in dict.fromkeys(reasons.values()):
@@ -65,9 +60,3 @@ def print_json(value: object) -> None:
 def format_model_size(num_weights: int, num_parameters: int) -> str:
     """Format a model's dense weight count together with its number of trainable parameters."""
     return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"
-
-
-def print_warnings(warnings: Collection[str]) -> None:
-    """Print the warnings of a merge, which can contain paths."""
-    for warning in warnings:
-        print(f"Warning: {escape_name(warning)}")
