@@ -88,7 +88,7 @@ def train_checkpoints(workspace: Workspace) -> dict[int, Path]:
     trainer = Trainer(*preset, ParameterVector(model)[:], text, seed=0)
     forks = {}
     for step in sorted({EARLY.fork_step, LATE.fork_step}):
-        trainer.train(step - trainer.step, trainer.step / NUM_STEPS)
+        trainer.train(step - trainer.learner.step, trainer.learner.step / NUM_STEPS)
         forks[step] = workspace.save(f"step-{step}", trainer.model)
     return forks
 

@@ -97,7 +97,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[Step]:
     def record(trainer: Trainer, *args: Any) -> Any:
         report = train_step(trainer, *args)
         if trainer.model.device.type == NAME:
-            steps.append(Step(report.step, trainer.model.embedding.bytes[ord("7")].tolist()))
+            steps.append(Step(trainer.learner.step + 1, trainer.model.embedding.bytes[ord("7")].tolist()))
         return report
 
     monkeypatch.setattr(Trainer, "train_step", record)

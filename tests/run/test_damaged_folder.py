@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.diloco.attached_model import Progress, write_progress
+from spikemesh.diloco.attached_model import SavedProgress, write_progress
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
@@ -134,7 +134,7 @@ def add_rare_files(folder: RunFolder) -> None:
     for name in ("commands/00.request", "corrupt/00", "best_loss", "model_sample.json", "local/progress"):
         (folder.path / name).parent.mkdir(exist_ok=True)
         (folder.path / name).write_bytes(b"{}")
-    write_progress(folder, Progress(step=100))
+    write_progress(folder, SavedProgress(step=100))
     write_file_atomic(folder.frozen_path, append_checksum(iter_tensor_file_parts({"values": np.ones(100)})))
 
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import StepReport, Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, pages
@@ -24,7 +24,6 @@ from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import select_top_k
 from tests.support.sim.fixtures import GENESIS
-from tests.swarm.node.cluster import FakeStepReport
 from tests.volunteers.join import ACKNOWLEDGED, NUM_ROUNDS, FakeTrainer, Gate
 
 NUM_COORDINATES = 30_000
@@ -54,14 +53,14 @@ class NoiseTrainer(FakeTrainer):
     def rebase(self, theta: Vector) -> None:
         self.outer.reset(theta)
 
-    def train_step(self, progress: float) -> FakeStepReport:
-        return FakeStepReport(loss=1.0)
+    def train_step(self, progress: float) -> StepReport:
+        return StepReport(loss=1.0, num_tokens=2)
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
         noise = np.random.default_rng().standard_normal(NUM_COORDINATES, np.float32) / 1000
         kept = select_top_k(noise, 0.5)
         delta = QuantizedDelta.from_values(noise[kept], kept, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
-        return RoundResult(delta=encode_delta(delta), weight=4096 // num_workers, num_tokens=8, num_sent=len(kept))
+        return RoundResult(delta=encode_delta(delta), weight=4096 // num_workers, num_tokens=8)
 
 
 def get_journal_path(folder: Path) -> Path:
@@ -86,7 +85,8 @@ async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> W
     worker = Worker(
         node=session.node,
         loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer.learner, worker)),
-        plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
+        num_rounds=NUM_ROUNDS,
+        inner_steps=trainer.inner_steps,
         folder=session.folder.path,
     )
     worker.start_round = Gate(journal, worker).start_round

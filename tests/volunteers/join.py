@@ -27,7 +27,7 @@ from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds.regressions import Evaluate
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.loading import ARCHITECTURE
@@ -42,7 +42,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.roles import sealer
 from spikemesh.swarm.store import Store
 from spikemesh.ui.cli import main
-from spikemesh.utils.coordinates import TensorSpec
+from spikemesh.utils.coordinates import TensorSpec, Vector
 from tests.support.sim.fixtures import THETA0
 from tests.swarm.node.cluster import NumpyTrainer
 
@@ -66,8 +66,8 @@ class Gate:
         self._rounds = volunteer.rounds
         self._start_round = volunteer.start_round
 
-    def start_round(self, evaluate: Evaluate) -> None:
-        self._start_round(evaluate)
+    def start_round(self, evaluate: Evaluate, theta: Vector) -> None:
+        self._start_round(evaluate, theta)
         this_round = (self._rounds.records.manifest.body.rollback_id, self._rounds.num_completed)
         if this_round == self._last_round:  # Training continues after a pause.
             return
@@ -133,7 +133,8 @@ async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) ->
     return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
-        plan=TrainingPlan(num_rounds=NUM_ROUNDS, inner_steps=trainer.inner_steps),
+        num_rounds=NUM_ROUNDS,
+        inner_steps=trainer.inner_steps,
         folder=session.folder.path,
     )
 

@@ -25,11 +25,10 @@ import torch
 from benchmarks.common.report import Report
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds import manager as rounds
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import Trainer
 from spikemesh.lm.train import trainer as trainer_module
-from spikemesh.lm.train.step import StepResult
 from spikemesh.lm.worker import run_loop
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
@@ -79,12 +78,12 @@ class SleepingTrainer(Trainer):
         self._hook = hook
         super().run(hook)
 
-    def _sleep(self, *_: object) -> StepResult:
+    def _sleep(self, *_: object) -> float:
         self._waited_s += time.perf_counter() - self._step_end_s
         inner_steps = self.train_config.inner_steps
         if self.learner.round_steps == inner_steps // 2:
             self._finish_measuring_round()
-            self._receive(1 + self.step // inner_steps)
+            self._receive(1 + self.learner.step // inner_steps)
             self._change_weights()
         elif self.learner.round_steps == inner_steps - 1:
             self.waits.rebase_s.append(self._waited_s)
@@ -92,10 +91,10 @@ class SleepingTrainer(Trainer):
         if self._hook.job is not None:  # The other steps would only make the benchmark longer.
             time.sleep(self._step_s)
         self._step_end_s = time.perf_counter()
-        return StepResult(loss=1.0, grad_norm=1.0, num_tokens=1)
+        return 1.0
 
     def _finish_measuring_round(self) -> None:
-        if self.step > self.train_config.inner_steps:  # Otherwise this is the first round.
+        if self.learner.step > self.train_config.inner_steps:  # Otherwise this is the first round.
             self.waits.round_s.append(self._waited_s)
             self.waits.publishing_s.append(self.learner.round_length.publishing_s)
         self._waited_s = 0.0
@@ -118,8 +117,13 @@ async def _measure(preset: Preset, theta: Vector, folder: Path, *, step_s: float
             SleepingTrainer, preset, node, loop, step_s=step_s, scratch_folder=folder, in_background=in_background
         )
         trainer = await loop.run_in_executor(thread, build)
-        plan = TrainingPlan(num_rounds=NUM_ROUNDS + 1, inner_steps=preset.train.inner_steps)
-        worker = Worker(node=node, loop=partial(run_loop, trainer, thread), plan=plan, folder=folder)
+        worker = Worker(
+            node=node,
+            loop=partial(run_loop, trainer, thread),
+            num_rounds=NUM_ROUNDS + 1,
+            inner_steps=preset.train.inner_steps,
+            folder=folder,
+        )
         try:
             await worker.run()
         except _Finished:

@@ -64,7 +64,7 @@ class AttachConfig(BaseConfig, frozen=True, kw_only=True):
     max_change: Annotated[float, Meta(gt=0, description="Largest plausible RMS change of the weights per round.")] = 1.0
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
     """What a worker remembers besides the run: its number of steps, and its tensors that differ from the run's."""
 
     step: int = 0
@@ -188,19 +188,19 @@ def read_local_file(path: Path) -> Arrays:
         raise _make_damage_error(path, error) from error
 
 
-def read_progress(folder: RunFolder) -> Progress:
+def read_progress(folder: RunFolder) -> SavedProgress:
     """Return what the worker in `folder` has saved, or the start if it has saved nothing."""
     path = folder.progress_path
     try:
         with os_errors("reading", path):
             if not path.exists():
-                return Progress()
-            return msgspec.json.decode(strip_checksum(path.read_bytes()), type=Progress)
+                return SavedProgress()
+            return msgspec.json.decode(strip_checksum(path.read_bytes()), type=SavedProgress)
     except (InvalidData, msgspec.DecodeError) as error:
         raise _make_damage_error(path, error) from error
 
 
-def write_progress(folder: RunFolder, progress: Progress) -> None:
+def write_progress(folder: RunFolder, progress: SavedProgress) -> None:
     path = folder.progress_path
     with os_errors("creating", path.parent):
         make_folder(path.parent)

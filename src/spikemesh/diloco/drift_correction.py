@@ -13,12 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.diloco.outer.disagreement import Arrivals, Disagreement
+from spikemesh.diloco.outer.disagreement import AgreementMeter, Drift
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt import RecordSet, Update
 from spikemesh.swarm.node import Node
 
 SOLO_GAIN = 1.25
@@ -50,11 +50,8 @@ class DriftCorrection:
         latest = records.get_latest(self._node.id)
         self._disagrees = latest is not None and latest.disagrees
         self._does_anyone_disagree = self._disagrees or self._do_others_disagree(records)
-        self._disagreement = Disagreement(
-            self._outer,
-            fixed_point_exponent=self._node.ledger.genesis.fixed_point_exponent,
-            scratch_folder=self._scratch_folder,
-        )
+        self._meter = AgreementMeter(self._outer)
+        self._drift: Drift | None = None  # It takes disk space, and so exists only while it is being canceled.
 
     # --- In the loop's thread
 
@@ -112,21 +109,28 @@ class DriftCorrection:
         arrivals = self._find_arrivals(records)
         if arrivals is None:
             self.reset()
-            arrivals = Arrivals(total_weight=0.0, has_others=False)
+            arrivals = []
         self._records = records
-        disagrees = self._disagreement.measure(arrivals)
+
+        have_others_trained = any(update.worker != self._node.id for update in arrivals)
+        disagrees = self._meter.measure(have_others_trained=have_others_trained)
         if disagrees is not None:
             self._disagrees = disagrees
         self._does_anyone_disagree = self._disagrees or self._do_others_disagree(records)
-        if self._does_anyone_disagree and not is_solo:
-            self._disagreement.cancel_drift(arrivals)
+
+        if is_solo or not self._does_anyone_disagree:
+            self._drift = None
+        elif self._drift is None:
+            self._drift = Drift(self._outer, self._scratch_folder)
         else:
-            self._disagreement.forget_drift()
+            self._drift.cancel(total_weight=sum(update.weight for update in arrivals) / WEIGHT_ONE)
 
     def record_update(self, result: RoundResult) -> RoundResult:
         """Note what this worker sends. Return the update with a flag that tells the others whether it disagrees."""
         self._had_peers = self._has_training_peers()
-        self._disagreement.record_update(result)
+        self._meter.record_update(result)
+        if self._drift is not None:
+            self._drift.record_update(result)
         return replace(result, disagrees=self._disagrees)
 
     def _do_others_disagree(self, records: RecordSet) -> bool:
@@ -134,15 +138,11 @@ class DriftCorrection:
         keys = (key for key in records.counts if key != self._node.id and records.is_member(key))
         return any(update is not None and update.disagrees for update in map(records.get_latest, keys))
 
-    def _find_arrivals(self, records: RecordSet) -> Arrivals | None:
+    def _find_arrivals(self, records: RecordSet) -> list[Update] | None:
         """Return what has arrived since the last round, or None if an update was removed, which may be poison."""
         try:
             if any(self._records.iter_gained(records)):
                 return None
-            updates = [record.body for record in records.iter_gained(self._records)]
+            return [record.body for record in records.iter_gained(self._records)]
         except (BlobMissing, StoreCorrupt):  # After a race between sealers, the old history may be gone.
             return None
-        return Arrivals(
-            total_weight=sum(update.weight for update in updates) / WEIGHT_ONE,
-            has_others=any(update.worker != self._node.id for update in updates),
-        )

@@ -81,7 +81,7 @@ class StepHook:
         """The completed fraction of the run, from 0 to 1."""
         rounds = self._rounds
         num_completed = self._next_round if self.is_publishing else rounds.num_completed
-        num_steps = self._worker.plan.inner_steps * rounds.num_rounds
+        num_steps = self._learner.round_length.num_steps * rounds.num_rounds
         return num_completed / rounds.num_rounds + self._learner.round_steps / num_steps
 
     @property
@@ -185,7 +185,7 @@ class StepHook:
             self._take_merged_weights()
         if rounds.is_finished:  # A rollback may have left all of this node's updates in place.
             return Outcome.STOP
-        self._worker.start_round(self._learner.evaluate)
+        self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
         return Outcome.CONTINUE
 
     async def _rebase(self) -> Outcome:
@@ -219,8 +219,10 @@ class StepHook:
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         if not (discard_changes or self._rounds.has_new_weights):
             return
-        merged = self._rounds.take_weights()
-        if discard_changes or merged.is_rolled_back:
-            self._learner.reset(merged.theta)
+        old_rollback_id = self._rounds.rollback_id
+        theta = self._rounds.take_weights()
+        is_rolled_back = self._rounds.rollback_id != old_rollback_id
+        if discard_changes or is_rolled_back:
+            self._learner.reset(theta)
         else:
-            self._learner.outer.rebase(merged.theta)
+            self._learner.outer.rebase(theta)

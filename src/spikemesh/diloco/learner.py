@@ -288,13 +288,11 @@ class Learner:
             self.drift_correction.reset()
         self._is_reset_due = True
 
-    def evaluate(self, theta: Vector | None = None, /) -> float | None:
-        """Return the held-out loss of `theta` [A], by default of the merged weights, or None if there is none.
+    def evaluate(self, theta: Vector) -> float | None:
+        """Return the held-out loss of `theta` [A], or None if there is none.
 
         With a mirror, this waits until the loop's thread has measured the loss between two steps.
         """
-        if theta is None:
-            theta = self.outer.merged
         if self.mirror is None or not self.can_evaluate:
             return self.measure_loss(theta)
         return self.loss_requests.ask(theta)

@@ -192,15 +192,14 @@ def create_run(
     """
     folder.require_new()
     configs = load_preset(preset, overrides)
-    config, train_config, outer_config = configs
+    config = configs.model
     _check_capacity(folder, configs, node_options)
-    seq_len = min(train_config.seq_len, get_max_calibration_length(config))
+    seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
     require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
     sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
-    description = _describe_model(config, train_config, outer_config)
-    description["dataset"] = STANDARD_LIBRARY if data is None else ""
+    description = _describe_run(configs, dataset=STANDARD_LIBRARY if data is None else "")
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
 
 
@@ -326,11 +325,16 @@ def create_run_from_model(
 ) -> None:
     """Create a run in `folder` that starts from the weights of `model`. See `create_run` and `Genesis.dataset`."""
     folder.require_new()
-    _check_capacity(folder, Preset(model.weights.config, model.train_config, model.outer_config), node_options)
-    store_weights = partial(_store_pretrained_weights, weights=model.weights, progress=progress)
-    description = _describe_model(model.weights.config, model.train_config, model.outer_config)
-    description["dataset"] = dataset
-    write_run_folder(folder, name, description, store_weights, node_options, public=public)
+    weights = model.weights
+    configs = Preset(weights.config, model.train_config, model.outer_config)
+    _check_capacity(folder, configs, node_options)
+
+    def store_weights(store: Store) -> bytes:
+        progress.begin("writing initial weights", weights.config.layout.num_parameters, "weights")
+        tensors = ((name, weights.get_floats(name)) for name in weights.tensors)
+        return _write_weights_blob(store, weights.config, tensors, progress)
+
+    write_run_folder(folder, name, _describe_run(configs, dataset), store_weights, node_options, public=public)
 
 
 def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str, object]) -> None:
@@ -344,13 +348,14 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     )
 
 
-def _describe_model(config: ModelConfig, train_config: TrainConfig, outer_config: OuterConfig) -> dict[str, Any]:
+def _describe_run(preset: Preset, dataset: str) -> dict[str, Any]:
     return {
         "architecture": ARCHITECTURE,
-        "model": config.to_dict(),
-        "train": train_config.to_dict(),
-        "outer": outer_config.to_dict(),
-        "tensors": config.layout.tensor_specs(),
+        "model": preset.model.to_dict(),
+        "train": preset.train.to_dict(),
+        "outer": preset.outer.to_dict(),
+        "tensors": preset.model.layout.tensor_specs(),
+        "dataset": dataset,
     }
 
 
@@ -381,12 +386,6 @@ def store_initial_weights(
     from spikemesh.lm.model import iter_initial_tensors
 
     return _write_weights_blob(store, config, iter_initial_tensors(config, sample, seed=seed), progress)
-
-
-def _store_pretrained_weights(store: Store, *, weights: ModelWeights, progress: Progress) -> bytes:
-    progress.begin("writing initial weights", weights.config.layout.num_parameters, "weights")
-    tensors = ((name, weights.get_floats(name)) for name in weights.tensors)
-    return _write_weights_blob(store, weights.config, tensors, progress)
 
 
 def _write_weights_blob(

@@ -37,16 +37,13 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
     for index in spread_indices(len(names), RASTER_LAYERS):
         name = names[index]
         levels = trace.spikes[name][trace.prompt_length :]
-        raster = _encode_raster(levels)
+        # The raster has a string for each of a few neurons, with one digit per byte of text.
+        neurons = spread_indices(levels.shape[1], RASTER_NEURONS)
+        digits = shade_events(levels)[:RASTER_BYTES, neurons] + ord("0")
+        raster = tuple(neuron.tobytes().decode() for neuron in digits.T)
         layers.append(LayerActivity(name=name, num_neurons=levels.shape[1], rate=trace.rates[name], raster=raster))
     text = trace.text[trace.prompt_length :].decode(errors="replace")
     return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=tuple(layers))
-
-
-def _encode_raster(levels: npt.NDArray[np.uint8]) -> tuple[str, ...]:
-    neurons = spread_indices(levels.shape[1], RASTER_NEURONS)
-    digits = shade_events(levels)[:RASTER_BYTES, neurons] + ord("0")
-    return tuple(neuron.tobytes().decode() for neuron in digits.T)
 
 
 SPIKING_MODEL = ModelFunctions(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,10 +17,9 @@ from typing import TYPE_CHECKING
 
 from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import DataError, join_sentences, require_extras
 from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
-from spikemesh.lm.health import check_spike_rate
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 
 MIN_SHARD_BYTES = 1000
 """The size of the smallest usable data shard, enough for a few training sequences."""
+
+MIN_SPIKE_RATE = 0.01
+"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
 
 KEEPS_DATASET = "This node is set to train on that dataset and will not use another."
 DATASET_HINT = "Restore the dataset, or pass a new one (--data)."
@@ -204,13 +207,22 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     idle = IdleDetector(SystemClock()) if config.only_idle else None
     pauses = PausePolicy(session.folder.path, config.hours, idle)
     train_config = trainer.train_config
+
+    # The statistics of earlier sessions continue if the dataset's path and shard are unchanged.
     assert training.shard is not None
+    previous = session.totals.dataset
+    if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
+        dataset = previous.resize(len(training.shard))
+    else:
+        dataset = DatasetStatistics(path=config.data, data_shard=config.data_shard, num_bytes=len(training.shard))
+
     return Worker(
         node=session.node,
         loop=partial(run_loop, trainer, thread, niceness=config.nice),
-        plan=TrainingPlan(num_rounds=train_config.num_rounds, inner_steps=train_config.inner_steps),
+        num_rounds=train_config.num_rounds,
+        inner_steps=train_config.inner_steps,
         folder=session.folder.path,
-        dataset=_resume_dataset_statistics(session.totals.dataset, config, len(training.shard)),
+        dataset=dataset,
         get_pause_reason=pauses.get_reason,
         loss_unit=session.model.loss_unit,
         check_metrics=check_spike_rate,
@@ -282,10 +294,13 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     )
 
 
-def _resume_dataset_statistics(
-    previous: DatasetStatistics | None, config: NodeConfig, num_bytes: int
-) -> DatasetStatistics:
-    """Continue the `previous` statistics if the dataset's path and shard are unchanged. Otherwise start new ones."""
-    if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
-        return previous.resize(num_bytes)
-    return DatasetStatistics(path=config.data, data_shard=config.data_shard, num_bytes=num_bytes)
+def check_spike_rate(metrics: Mapping[str, float]) -> Iterator[Notice]:
+    """Yield a warning if almost no neuron has fired in the step that has reported `metrics`."""
+    rate = metrics.get("spike_rate")
+    if rate is not None and rate < MIN_SPIKE_RATE:
+        yield Notice.warning(
+            Code.NEURONS_SILENT,
+            f"the neurons have almost stopped firing (rate {rate:.4f}), so they cannot learn",
+            hint="Continue at a lower train.learning_rate in a new run with `spikemesh init NEW_FOLDER --from FOLDER`.",
+            spike_rate=rate,
+        )

@@ -204,7 +204,7 @@ def test_later_evaluation_does_not_make_borrowed_weights_count(tmp_path: Path, m
             loop.train(4)
         learner = swarm._node.learner
         with ThreadPoolExecutor(1) as thread:
-            loss = thread.submit(learner.evaluate)  # A sealer asks like this, to judge a guest's update.
+            loss = thread.submit(learner.evaluate, learner.outer.merged)  # As a sealer does to judge a guest.
             hang.wait_until(lambda: not learner.loss_requests._requests.empty(), lambda: "no request")
             loop.idle_until(loss.done)
         loop.train(4)

@@ -1,4 +1,4 @@
-"""Tests of `Disagreement`, with workers that each pull the weights toward a target of their own."""
+"""Tests of `AgreementMeter` and `Drift`, with workers that each pull the weights toward a target of their own."""
 
 from __future__ import annotations
 
@@ -9,32 +9,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.diloco.outer.disagreement import DRIFT_RATE, Arrivals, Disagreement
+from spikemesh.diloco.outer.disagreement import DRIFT_RATE, AgreementMeter, Drift
 from spikemesh.swarm.codec import WEIGHT_ONE
 from spikemesh.utils.files import scratch
 from tests.diloco.outer.test_optimizer import get_live, make_noise, make_optimizer, move, to_dense
-
-TOGETHER = Arrivals(total_weight=1.0, has_others=True)
-
-
-def make_disagreement(outer: OuterOptimizer, folder: Path | None = None) -> Disagreement:
-    return Disagreement(outer, fixed_point_exponent=-26, scratch_folder=folder)
 
 
 def train_pair(targets: list[np.ndarray], *, should_cancel: bool, folder: Path) -> tuple[list[bool | None], float]:
     """Let two workers take turns. Return their last measurements, and how far the last update moved the weights."""
     workers = [make_optimizer(topk_fraction=1.0) for _ in targets]
-    disagreements = [make_disagreement(worker, folder) for worker in workers]
+    meters = [AgreementMeter(worker) for worker in workers]
+    drifts: dict[int, Drift] = {}
     measured: list[bool | None] = [None, None]
     for turn in range(40):
         index = turn % 2
         move(workers[index], 0.1 * (targets[index] - get_live(workers[index])))
-        measured[index] = disagreements[index].measure(TOGETHER)
-        if should_cancel:
-            disagreements[index].cancel_drift(TOGETHER)
+        measured[index] = meters[index].measure(have_others_trained=True)
+        if index in drifts:
+            drifts[index].cancel(total_weight=1.0)
+        elif should_cancel:
+            drifts[index] = Drift(workers[index], folder)
         result = workers[index].compute_update(2)
-        disagreements[index].record_update(result)
+        meters[index].record_update(result)
+        if should_cancel:
+            drifts[index].record_update(result)
         change = to_dense(result) * np.float32(result.weight / WEIGHT_ONE)
         for worker in workers:
             worker.rebase(worker.merged[:] + change)
@@ -59,19 +57,18 @@ def test_canceling_ends_the_tug_of_war(tmp_path: Path, monkeypatch: pytest.Monke
 def test_worker_has_no_opinion_until_others_have_trained() -> None:
     outer = make_optimizer()
     move(outer, make_noise(0))
-    assert make_disagreement(outer).measure(Arrivals(total_weight=0.0, has_others=False)) is None
+    assert AgreementMeter(outer).measure(have_others_trained=False) is None
 
 
 @given(seed=st.integers(0, 1000), poison_scale=st.floats(1e-3, 10))
 def test_others_can_only_shrink_a_change_and_only_a_little(seed: int, poison_scale: float) -> None:
     outer = make_optimizer()
-    disagreement = make_disagreement(outer)
-    disagreement.cancel_drift(TOGETHER)
+    drift = Drift(outer, scratch_folder=None)
     outer.rebase(make_noise(seed, poison_scale))
     move(outer, make_noise(seed + 1))
     own = get_live(outer) - outer.merged[:]
 
-    disagreement.cancel_drift(TOGETHER)
+    drift.cancel(total_weight=1.0)
     kept = get_live(outer) - outer.merged[:]
     rounding = 1e-6 * poison_scale + 1e-7
     assert (kept >= np.minimum(own, 0) - rounding).all()

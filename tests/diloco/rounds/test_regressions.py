@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from spikemesh.diloco.rounds.regressions import FILE_NAME, MAX_CHECK_TIME_FRACTION, RegressionDetector
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
@@ -170,7 +170,8 @@ def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: P
         worker = Worker(
             node=node,
             loop=lambda _: asyncio.sleep(0),
-            plan=TrainingPlan(num_rounds=1, inner_steps=1),
+            num_rounds=1,
+            inner_steps=1,
             folder=tmp_path,
             get_pause_reason=lambda: pause[0],
             check_loss=check_loss,

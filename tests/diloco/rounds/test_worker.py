@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.participation import estimate_participation
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import DuplicateKey, UpdateWithheld
@@ -47,7 +46,7 @@ def make_worker(
     number: int,
     *,
     num_rounds: int = 4,
-    get_pause_reason: Callable[[], Notice | None] = never_pause,
+    get_pause_reason: Callable[[], Notice | None] = lambda: None,
 ) -> tuple[Worker, NumpyTrainer]:
     trainer = NumpyTrainer(number)
     folder = cluster.folder / f"node-{number}"

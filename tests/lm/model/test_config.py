@@ -26,10 +26,10 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
     train_config = TrainConfig()
     optimizer = AdamW(model, train_config)
     sequences = torch.from_numpy(tokens[:8])
-    losses = [train_step(model, optimizer, sequences, 0.03, train_config).loss for _ in range(20)]
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
     assert losses[-1] < losses[0] - 0.02
     model.requires_grad_(True)
-    losses = [train_step(model, optimizer, sequences, 0.03, train_config).loss for _ in range(20)]
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
     assert losses[-1] < losses[0] - 1.5
 
 

@@ -6,15 +6,13 @@ from torch import Tensor, nn
 
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import AdamW, TrainConfig
-from spikemesh.lm.train.step import StepResult, clip_and_step, next_byte_loss
+from spikemesh.lm.train.step import clip_and_step, next_byte_loss
 
 
-def train_step(
-    model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig
-) -> StepResult:
-    """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1]."""
+def train_step(model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig) -> float:
+    """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1], and return that loss."""
     loss = next_byte_loss(model, sequences)
     loss.backward()
     grad_norm = nn.utils.get_total_norm([values.grad for values in model.parameters() if values.grad is not None])
     clip_and_step(model, optimizer, grad_norm, lr, train_config)
-    return StepResult(loss.item(), float(grad_norm), sequences[:, 1:].numel())
+    return loss.item()

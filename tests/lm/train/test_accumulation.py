@@ -114,19 +114,22 @@ def test_the_smallest_plan_running_out_of_memory_is_a_clear_error(make_trainer: 
     fail_in_backward(trainer.model, lambda: True, OUT_OF_MEMORY[0])
     with pytest.raises(InsufficientMemory, match="micro-batch 1, activation checkpointing"):
         trainer.train(1, 0.5)
-    assert trainer.step == 0 and np.array_equal(get_weights(trainer), before)
+    assert trainer.learner.step == 0 and np.array_equal(get_weights(trainer), before)
 
 
 def test_evaluation_also_recovers_from_running_out_of_memory(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text[:999])
-    expected = trainer.learner.evaluate()
+    expected = trainer.learner.evaluate(trainer.learner.outer.merged)
 
     def refuse_large_batches(_: object, inputs: tuple[torch.Tensor]) -> None:
         if len(inputs[0]) > 2:
             raise OUT_OF_MEMORY[0]
 
     trainer.model.register_forward_pre_hook(refuse_large_batches)
-    assert trainer.learner.evaluate() == pytest.approx(expected) and trainer.plan.micro_batch == 2
+    assert (
+        trainer.learner.evaluate(trainer.learner.outer.merged) == pytest.approx(expected)
+        and trainer.plan.micro_batch == 2
+    )
 
 
 def test_other_errors_are_not_retried(make_trainer: MakeTrainer) -> None:
@@ -167,4 +170,4 @@ def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer)
     before = get_weights(trainer)
     with pytest.raises(SpikemeshError, match="diverged"):
         trainer.train(100, 0.5)
-    assert trainer.step == 1 + MAX_NON_FINITE_STEPS and np.array_equal(get_weights(trainer), before)
+    assert trainer.learner.step == 1 + MAX_NON_FINITE_STEPS and np.array_equal(get_weights(trainer), before)

@@ -20,13 +20,12 @@ import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.diloco.rounds import manager as rounds
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.weights import Floats
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer
-from spikemesh.lm.train.device_weights import DeviceWeights
-from spikemesh.lm.train.step import StepResult
+from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.lm.worker import run_loop
 from spikemesh.notices import Notice
 from spikemesh.swarm.crdt.moderation import Rollback
@@ -79,7 +78,8 @@ class Session:
             self.worker = Worker(
                 node=self.node,
                 loop=partial(run_loop, self.trainer, thread),
-                plan=TrainingPlan(num_rounds=CONFIG.num_rounds, inner_steps=CONFIG.inner_steps),
+                num_rounds=CONFIG.num_rounds,
+                inner_steps=CONFIG.inner_steps,
                 folder=self._folder,
                 get_pause_reason=lambda: self.pause_reason,
             )
@@ -90,7 +90,7 @@ class Session:
                 self.records = sorted(self.node.ledger.records, key=lambda record: record.body.seq)
                 self.merged = self.read_merged()
 
-    def _step(self, model: torch.nn.Module, optimizer: AdamW, step: int, lr: float) -> StepResult:
+    def _step(self, model: torch.nn.Module, optimizer: AdamW, step: int, lr: float) -> float:
         self.actions.pop(step, lambda: None)()
         if optimizer.num_steps == 0:
             self.fresh_starts.append(ParameterVector(model)[:])
@@ -100,7 +100,7 @@ class Session:
         with torch.no_grad():
             optimizer.step(lr)
         self.learning_rates.append(lr)
-        return StepResult(loss=1.0, grad_norm=1.0, num_tokens=1)
+        return 1.0
 
     def read_merged(self) -> Floats:
         return self.node.ledger.materialize(self.node.ledger.replica.accumulator)[:]
@@ -114,7 +114,7 @@ class Session:
 
         def wait_and_call(*args: Any, **options: Any) -> Any:
             if self.trainer.learner.mirror is not None:
-                hang.wait_until(lambda: until() or self.worker.rounds.is_interrupted, lambda: self.trainer.step)
+                hang.wait_until(lambda: until() or self.worker.rounds.is_interrupted, lambda: self.trainer.learner.step)
             return method(*args, **options)
 
         setattr(owner, name, wait_and_call)
@@ -154,7 +154,7 @@ def make_session(
 
 
 def assert_same_training(ours: Session, theirs: Session, theta: Floats) -> None:
-    assert ours.trainer.step == theirs.trainer.step == CONFIG.num_steps
+    assert ours.trainer.learner.step == theirs.trainer.learner.step == CONFIG.num_steps
     assert [(record.body.round, record.body.num_tokens) for record in ours.records] == [
         (record.body.round, record.body.num_tokens) for record in theirs.records
     ]
@@ -187,7 +187,9 @@ def test_loop_trains_on_during_a_rebase(make_session: MakeSession, initial_weigh
     for session in sessions:
 
         def receive(session: Session = session) -> None:
-            session.hold(session.trainer.learner.outer, "rebase", lambda: session.trainer.step >= CONFIG.inner_steps)
+            session.hold(
+                session.trainer.learner.outer, "rebase", lambda: session.trainer.learner.step >= CONFIG.inner_steps
+            )
             session.call_node(receive_foreign_update(session.node, 1))
 
         def read_weights(session: Session = session) -> None:
@@ -249,7 +251,7 @@ def test_withheld_update_also_discards_the_steps_after_it(make_session: MakeSess
     session.actions[5] = lambda: session.trainer.model.embedding.bytes.detach().fill_(np.nan)
     session.run()
     assert [record.body.round for record in session.records] == [2, 3]
-    assert session.trainer.step == CONFIG.num_steps + LAG_STEPS
+    assert session.trainer.learner.step == CONFIG.num_steps + LAG_STEPS
     assert np.array_equal(session.fresh_starts, [initial_weights, initial_weights])
 
 
@@ -278,8 +280,8 @@ def test_pause_stops_the_loop_but_not_the_publishing(make_session: MakeSession) 
         hang.wait_until(
             lambda: running.done() or bool(session.pause_reason and session.worker.rounds.pause_reason), str
         )
-        while_paused = session.trainer.step, len(session.node.ledger.records)
+        while_paused = session.trainer.learner.step, len(session.node.ledger.records)
         session.pause_reason = None
         running.result()
     assert while_paused == (CONFIG.inner_steps + 1, 1)
-    assert session.trainer.step == CONFIG.num_steps
+    assert session.trainer.learner.step == CONFIG.num_steps

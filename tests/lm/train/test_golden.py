@@ -28,5 +28,5 @@ def test_golden_loss_curve() -> None:
             text, seed=1, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len
         )
         lr = train_config.lr_at(step / train_config.num_steps)
-        losses.append(train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config).loss)
+        losses.append(train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config))
     np.testing.assert_allclose(losses, GOLDEN, atol=TOLERANCE)

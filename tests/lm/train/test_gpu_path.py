@@ -73,7 +73,7 @@ def test_fp16_training_follows_fp32(text: Bytes) -> None:
         accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
         runner = TBPTTRunner(text, TRAIN_CONFIG, seed=0, accumulator=accumulator)
         optimizer = AdamW(model, TRAIN_CONFIG)
-        losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
+        losses[precision] = [runner.train_step(model, optimizer, step, 0.01) for step in range(12)]
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 
 

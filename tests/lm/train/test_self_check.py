@@ -157,12 +157,12 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
 
 def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: MakeTrainer, text: Bytes) -> None:
     trainer = make_trainer(held_out=text)
-    before = trainer.learner.evaluate()
+    before = trainer.learner.evaluate(trainer.learner.outer.merged)
     base = trainer.learner.outer.merged.copy()
     trainer.train(3, 0.3)
     update = finish_round(trainer, num_workers=2)
     trainer.learner.outer.rebase(apply_update(base, update))
-    after = trainer.learner.evaluate()
+    after = trainer.learner.evaluate(trainer.learner.outer.merged)
     assert before is not None and after is not None and after < before
     assert update.loss_change == pytest.approx(after - before, abs=1e-5)
 
@@ -181,9 +181,10 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
         trainer.learner.reset(theta)
         trainer.learner.update_model()
         assert trainer.learner.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
-    steps: list[Any] = []
     for trainer in trainers:
-        steps += trainer.train(3, 0.5)
+        assert trainer.learner.step == 5, "it reads new batches"
+        trainer.train(1, 0.5)
+        assert np.array_equal(get_live_weights(trainer), theta), "it warms up again, from a learning rate of 0"
+        trainer.train(2, 0.5)
     first, second = (finish_round(trainer, 1) for trainer in trainers)
     assert first == second and first.num_tokens == 3 * config.batch_size * config.seq_len
-    assert (steps[0].step, steps[0].learning_rate) == (6, 0.0), "it reads new batches, and warms up again"

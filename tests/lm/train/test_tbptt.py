@@ -120,10 +120,9 @@ def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., T
     optimizer = AdamW(plain.model, plain.train_config)
     for step, statistics in enumerate(losses):
         batch = sample_batch(text, seed=5, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len)
-        assert (
-            train_step(plain.model, optimizer, torch.from_numpy(batch), statistics.learning_rate, train_config).loss
-            == statistics.loss
-        )
+        own_progress = step / train_config.num_steps
+        lr = train_config.lr_at(0.1 + own_progress, own_progress)
+        assert train_step(plain.model, optimizer, torch.from_numpy(batch), lr, train_config) == statistics.loss
 
 
 def test_restart_continues_from_initial_neuron_state(
@@ -135,7 +134,7 @@ def test_restart_continues_from_initial_neuron_state(
         model = make_trainer().model
         runner = TBPTTRunner(text, train_config, seed=1)
         optimizer = AdamW(model, train_config)
-        return [runner.train_step(model, optimizer, step, 0.0).loss for step in steps]
+        return [runner.train_step(model, optimizer, step, 0.0) for step in steps]
 
     _, continued_loss, _ = compute_losses(0, INTERLEAVE_STEPS, 1)
     (restarted_loss,) = compute_losses(INTERLEAVE_STEPS)

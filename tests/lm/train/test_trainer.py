@@ -63,8 +63,8 @@ def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> Non
     losses += trainer.train(2, 0.1)
     isolated_losses = isolated.train(1, 0.1) + isolated.train(2, 0.1)
     assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
-    assert [s.step for s in losses] == [1, 2, 3]
-    assert all(0 < s.spike_rate < 1 and s.num_tokens == 4 * 32 for s in losses)
+    assert trainer.learner.step == 3
+    assert all(0 < s.metrics["spike_rate"] < 1 and s.num_tokens == 4 * 32 for s in losses)
     assert np.array_equal(trainer.learner.outer.merged, merged)
 
 
@@ -76,13 +76,13 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     update = finish_round(trainer, num_workers=4)
     assert (update.num_tokens, update.weight) == (3 * 4 * 32, compute_update_weight(0.25, 4))
     delta = decode_delta(update.delta, num_coordinates=len(base))
-    assert len(delta.indices) == update.num_sent == -(-len(base) // 4)
+    assert len(delta.indices) == -(-len(base) // 4)
     tensors = trainer.model.config.layout.tensor_specs()
     lr_multipliers = np.repeat(
         [2.0 if t.name == "embedding.bytes" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
     )
     scores = np.abs(local_update) / lr_multipliers
-    assert scores[delta.indices].min() >= np.sort(scores)[-update.num_sent], "top-k is relative to the learning rate"
+    assert scores[delta.indices].min() >= np.sort(scores)[-len(delta.indices)], "top-k is relative to the learning rate"
     sent_values = delta.dequantize(-26)
     error = np.linalg.norm(sent_values - local_update[delta.indices]) / np.linalg.norm(local_update[delta.indices])
     assert error < 0.1
@@ -138,9 +138,9 @@ def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer:
     other = make_trainer()
     merged = make_trainer()
     sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
-    assert other.learner.evaluate() is None
+    assert other.learner.evaluate(other.learner.outer.merged) is None
     for _ in range(2):
-        assert evaluating.learner.evaluate() == evaluate_loss(merged.model, sequences)
+        assert evaluating.learner.evaluate(evaluating.learner.outer.merged) == evaluate_loss(merged.model, sequences)
         for trainer in (evaluating, other):
             trainer.train(2, 0.1)
             finish_round(trainer, 1)
@@ -163,7 +163,7 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
         {},
         state | {"local_update": state["local_update"][:-1]},
         state | {"local_update": state["local_update"].astype(np.float64)},
-        state | {"step": np.array([-1])},
+        state | {"learner.counters": np.array([-1, 0, 0])},
         state | {"learner.counters": np.array([0, -1, 0])},
         state | {"local_update": np.full_like(state["local_update"], np.nan)},
     ):

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.lm.health import check_spike_rate
+from spikemesh.lm.worker import check_spike_rate
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.announcer import POLLS_PER_PROGRESS_UPDATE, Announcer, describe_progress
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor

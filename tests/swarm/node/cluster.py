@@ -6,7 +6,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,8 +17,7 @@ from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.manager import never_pause
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import StepReport, Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
@@ -137,16 +135,6 @@ async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
-@dataclass(frozen=True, kw_only=True)
-class FakeStepReport:
-    loss: float
-    num_tokens: int = 2
-
-    @property
-    def metrics(self) -> dict[str, float]:
-        return {"spike_rate": 0.1}
-
-
 class NumpyTrainer(LocalModel):
     """A fake model that adds seeded noise to its weights, and records calls. It publishes them without momentum."""
 
@@ -175,12 +163,12 @@ class NumpyTrainer(LocalModel):
     def reset(self) -> None:
         self.num_resets += 1
 
-    def train_step(self, progress: float) -> FakeStepReport:
+    def train_step(self, progress: float) -> StepReport:
         self.progress.append(progress)
         noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
         self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
         self.step += 1
-        return FakeStepReport(loss=1.0 / self.step)
+        return StepReport(loss=1.0 / self.step, num_tokens=2, metrics={"spike_rate": 0.1})
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         return RoundSummary()
@@ -193,9 +181,7 @@ class NumpyTrainer(LocalModel):
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
         self.live = self.base.copy()
-        return RoundResult(
-            delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8, num_sent=len(indices)
-        )
+        return RoundResult(delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8)
 
     def state(self, *, copy: bool) -> dict[str, npt.NDArray[Any]]:
         return {"step": np.array([self.step])}
@@ -241,7 +227,7 @@ def make_virtual_volunteer(
     num_rounds: int,
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
-    get_pause_reason: Callable[[], Notice | None] = never_pause,
+    get_pause_reason: Callable[[], Notice | None] = lambda: None,
 ) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 
@@ -266,8 +252,14 @@ def make_virtual_volunteer(
                 hook.after_step(trainer.train_step(hook.progress))
                 await wait_for_jobs(hook)
 
-    plan = TrainingPlan(num_rounds=num_rounds, inner_steps=trainer.inner_steps)
-    return Worker(node=node, loop=run_loop, plan=plan, folder=folder, get_pause_reason=get_pause_reason)
+    return Worker(
+        node=node,
+        loop=run_loop,
+        num_rounds=num_rounds,
+        inner_steps=trainer.inner_steps,
+        folder=folder,
+        get_pause_reason=get_pause_reason,
+    )
 
 
 def run_in_cluster(

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from spikemesh.diloco.rounds.manager import never_pause
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import InvalidData
 from spikemesh.notices import Code, Notice
@@ -167,7 +166,7 @@ class Mesh(Cluster):
         number: int,
         folder: Path,
         num_rounds: int,
-        get_pause_reason: Callable[[], Notice | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None] = lambda: None,
     ) -> tuple[Worker, NumpyTrainer]:
         """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
         trainer = NumpyTrainer(number)

@@ -9,7 +9,7 @@ Modules:
     node: Calls the step hook from the user's thread, and leaves the run at the end.
     start: Creates, resumes or joins the run.
     training: What the node's threads call.
-    description: Describes a model for a new run, and chooses the run's numeric ranges.
+    description: Describes a model, so that a new run can record it and an existing run can be compared with it.
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
     local_model: Gives the learner the model, its buffers and its held-out loss.

@@ -1,44 +1,24 @@
-"""Describe the user's model and optimizers in the terms of a run's genesis, and create a run from them."""
+"""Describe the user's model and optimizers in the terms of a run's genesis."""
 
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any
 
-import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.tensors import unwrap
-from spikemesh.diloco.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
-from spikemesh.diloco.mirror import count_weights, read_flat
-from spikemesh.diloco.model_functions import ATTACHED
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
-from spikemesh.run.create import write_run_folder
-from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import write_tensors
+from spikemesh.diloco.attached_model import ModelDescription
+from spikemesh.diloco.mirror import count_weights
 from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.crdt import LocalTensor
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX, BufferSpec, TensorSpec
-
-ADAM_MARGIN = 4.0
-"""Adam moves a weight by at most about its learning rate per step. The self-check allows this many times as much."""
-
-RANGE_MARGIN = 128.0
-"""An update can hold changes of up to this many learning rates per step, and down to 1/3,600 of one.
-
-For optimizers whose steps grow with the gradient, such as SGD, this is also the limit of the self-check.
-"""
-
-MAX_RELATIVE_CHANGE = 16.0
-"""With a high learning rate, the range instead ends at this multiple of the largest weight, or of 1."""
+from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 
 MAX_FROZEN_BYTES = 1 << 20
 """A larger frozen parameter is not sent, unless it is a copy of a trainable one."""
@@ -144,63 +124,3 @@ def find_lr_multipliers(model: AttachedModel) -> list[float]:
         for parameter in group["params"]
     }
     return [multipliers[id(parameter)] for parameter in model.tensors.trainable.values()]
-
-
-def create_attached_run(
-    folder: RunFolder,
-    model: AttachedModel,
-    description: ModelDescription,
-    *,
-    sync_every: int | Literal["auto"],
-    outer_config: OuterConfig,
-    max_change: float | None,
-    public: bool,
-    node_options: Mapping[str, object],
-) -> None:
-    """Create a run in `folder` that starts from the model's current weights. `attach` explains the arguments.
-
-    Raises:
-        ValueError: If a weight is not finite.
-    """
-    masks = model.read_masks()
-    theta = _read_initial_weights(model, masks)
-    config = AttachConfig() if sync_every == "auto" else AttachConfig(sync_every=sync_every, is_fixed=True)
-    total_lr = find_peak_lr(model.optimizers) * config.sync_every
-    if max_change is None:
-        is_adam = all("betas" in optimizer.defaults for optimizer in model.optimizers)
-        max_change = (ADAM_MARGIN if is_adam else RANGE_MARGIN) * total_lr
-        weight_scale = max(1.0, theta.max(), -theta.min())
-        largest = min(RANGE_MARGIN * total_lr, MAX_RELATIVE_CHANGE * weight_scale)
-    else:
-        largest = RANGE_MARGIN / ADAM_MARGIN * max_change
-    fields = {
-        "architecture": ATTACHED,
-        "model": description.lora_config,
-        "train": config.replace(max_change=max_change).to_dict(),
-        "outer": outer_config.to_dict(),
-        "tensors": description.tensors,
-        "buffers": description.buffers,
-        "local_tensors": description.local_tensors,
-        "fixed_point_exponent": _choose_exponent(largest),
-    }
-    arrays = {MASK_PREFIX + name: np.packbits(mask.numpy().reshape(-1)) for name, mask in masks.items()}
-    arrays |= pack_initial_buffers({spec.name: to_array(model.read(spec.name)) for spec in description.buffers})
-    data = write_tensors(arrays | {INITIAL_WEIGHTS_KEY: theta})
-    name = folder.path.absolute().name
-    write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), node_options, public=public)
-
-
-def _read_initial_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> Floats:
-    parts = []
-    for name in model.tensors.trainable:
-        values = read_flat(model, name, masks).float().numpy()
-        if not np.isfinite(values).all():
-            raise ValueError(f"{name} contains infinity or NaN, so a run cannot start from it")
-        parts.append(values)
-    return np.concatenate(parts)
-
-
-def _choose_exponent(largest_change: float) -> int:
-    """Return the smallest fixed-point exponent with which an update can hold `largest_change`, from -64 to 0."""
-    exponent = math.ceil(math.log2(largest_change / MAX_SENT_VALUE))
-    return min(0, max(-64, exponent))

@@ -14,7 +14,13 @@ from torch import Tensor
 from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.description import describe_transients
 from spikemesh.diloco.attached.model import AttachedModel
-from spikemesh.diloco.attached_model import Progress, format_names, is_same_fingerprint, read_progress, write_progress
+from spikemesh.diloco.attached_model import (
+    SavedProgress,
+    format_names,
+    is_same_fingerprint,
+    read_progress,
+    write_progress,
+)
 from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts
@@ -82,7 +88,7 @@ class LocalState:
 
     def save_step(self, step: int) -> None:
         self.step = step
-        write_progress(self._folder, Progress(step=step, differing=tuple(sorted(self._differing))))
+        write_progress(self._folder, SavedProgress(step=step, differing=tuple(sorted(self._differing))))
 
     def _find_differing(self, suspects: Iterable[str]) -> frozenset[str]:
         """Return the local `suspects` that differ from the creator's and the buffers that do not fit, and warn."""
@@ -135,7 +141,10 @@ class LocalState:
         tensors = {}
         for name in sorted(names):
             tensor = buffers[name].tensor if name in buffers else self._model.find(name)
-            if tensor is not None and not _is_too_sparse(tensor):
+            if tensor is None:
+                continue
+            # A sparse tensor is saved as a dense array, unless that would be large.
+            if tensor.layout == torch.strided or tensor.numel() * tensor.element_size() <= MAX_TOTAL_BUFFER_BYTES:
                 tensors[name] = self._read_lazily(name, tensor)
         if tensors or path.exists():
             make_folder(path.parent)
@@ -149,8 +158,3 @@ class LocalState:
         dtype = np.dtype(np.complex64) if tensor.is_complex() else spec.numpy_dtype
         is_known = self._model.find(name) is not None
         return LazyTensor(dtype, spec.shape, lambda: [to_array(self._model.read(name) if is_known else tensor)])
-
-
-def _is_too_sparse(tensor: Tensor) -> bool:
-    """Return whether a tensor is sparse, and would be large as a dense array."""
-    return tensor.layout != torch.strided and tensor.numel() * tensor.element_size() > MAX_TOTAL_BUFFER_BYTES

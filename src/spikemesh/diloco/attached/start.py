@@ -3,30 +3,51 @@
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+import numpy as np
 from msgspec import Meta
+from torch import Tensor
 
-from spikemesh.diloco.attached.description import create_attached_run
+from spikemesh.diloco.attached.arrays import to_array
+from spikemesh.diloco.attached.description import find_peak_lr
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.training import AttachedTraining
-from spikemesh.diloco.model_functions import ATTACHED_MODEL
+from spikemesh.diloco.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
+from spikemesh.diloco.mirror import read_flat
+from spikemesh.diloco.model_functions import ATTACHED, ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
+from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
 from spikemesh.errors import ModerationError, StoreBusy
 from spikemesh.notices import log_notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import find_folder, suggest_run_folder
+from spikemesh.run.create import write_run_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.node_thread import NodeThread
-from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.codec import decode_ticket, write_tensors
 from spikemesh.utils.config import BaseConfig
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
 from spikemesh.utils.units import quote_path
+
+ADAM_MARGIN = 4.0
+"""Adam moves a weight by at most about its learning rate per step. The self-check allows this many times as much."""
+
+RANGE_MARGIN = 128.0
+"""An update can hold changes of up to this many learning rates per step, and down to 1/3,600 of one.
+
+For optimizers whose steps grow with the gradient, such as SGD, this is also the limit of the self-check.
+"""
+
+MAX_RELATIVE_CHANGE = 16.0
+"""With a high learning rate, the range instead ends at this multiple of the largest weight, or of 1."""
 
 
 class Settings(BaseConfig, frozen=True, kw_only=True):
@@ -51,17 +72,14 @@ def create_or_resume(
     try:
         if is_new:
             cleanup = FolderCleanup(folder)
-            create_attached_run(
-                folder,
-                model,
-                training.description,
-                sync_every=settings.sync_every,
-                outer_config=OuterConfig(topk_fraction=settings.topk_fraction),
-                max_change=settings.max_change,
-                public=settings.public,
-                node_options=settings.node_options,
-            )
-            undo.push(lambda kind, error, trace: _discard_new_run(cleanup, training, error))
+            _create_run(folder, model, training.description, settings)
+
+            def discard_new_run(kind: object, error: BaseException | None, trace: object) -> None:
+                # If the folder is busy, another process has resumed the run.
+                if training.learner is None and not isinstance(error, StoreBusy):
+                    cleanup.undo()
+
+            undo.push(discard_new_run)
         return _start_node(path, None, training, settings), summary
     except StoreBusy as error:
         raise StoreBusy(
@@ -70,10 +88,52 @@ def create_or_resume(
         ) from error
 
 
-def _discard_new_run(cleanup: FolderCleanup, training: AttachedTraining, error: BaseException | None) -> None:
-    """Delete a run that has failed to start. If its folder is busy, another process has resumed it."""
-    if training.learner is None and not isinstance(error, StoreBusy):
-        cleanup.undo()
+def _create_run(folder: RunFolder, model: AttachedModel, description: ModelDescription, settings: Settings) -> None:
+    """Create a run that starts from the model's current weights. Raise `ValueError` if one of them is not finite."""
+    masks = model.read_masks()
+    theta = _read_initial_weights(model, masks)
+    config = AttachConfig()
+    if settings.sync_every != "auto":
+        config = AttachConfig(sync_every=settings.sync_every, is_fixed=True)
+
+    # Choose the limit of the self-check, and the largest change that an update must be able to hold.
+    total_lr = find_peak_lr(model.optimizers) * config.sync_every
+    max_change = settings.max_change
+    if max_change is None:
+        is_adam = all("betas" in optimizer.defaults for optimizer in model.optimizers)
+        max_change = (ADAM_MARGIN if is_adam else RANGE_MARGIN) * total_lr
+        weight_scale = max(1.0, theta.max(), -theta.min())
+        largest_change = min(RANGE_MARGIN * total_lr, MAX_RELATIVE_CHANGE * weight_scale)
+    else:
+        largest_change = RANGE_MARGIN / ADAM_MARGIN * max_change
+    exponent = math.ceil(math.log2(largest_change / MAX_SENT_VALUE))  # The smallest one that can hold it.
+
+    fields = {
+        "architecture": ATTACHED,
+        "model": description.lora_config,
+        "train": config.replace(max_change=max_change).to_dict(),
+        "outer": OuterConfig(topk_fraction=settings.topk_fraction).to_dict(),
+        "tensors": description.tensors,
+        "buffers": description.buffers,
+        "local_tensors": description.local_tensors,
+        "fixed_point_exponent": min(0, max(-64, exponent)),
+    }
+    arrays = {MASK_PREFIX + name: np.packbits(mask.numpy().reshape(-1)) for name, mask in masks.items()}
+    arrays |= pack_initial_buffers({spec.name: to_array(model.read(spec.name)) for spec in description.buffers})
+    data = write_tensors(arrays | {INITIAL_WEIGHTS_KEY: theta})
+    name = folder.path.absolute().name
+    options = settings.node_options
+    write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), options, public=settings.public)
+
+
+def _read_initial_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> Floats:
+    parts = []
+    for name in model.tensors.trainable:
+        values = read_flat(model, name, masks).float().numpy()
+        if not np.isfinite(values).all():
+            raise ValueError(f"{name} contains infinity or NaN, so a run cannot start from it")
+        parts.append(values)
+    return np.concatenate(parts)
 
 
 def join(

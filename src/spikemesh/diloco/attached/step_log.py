@@ -4,21 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from typing import NamedTuple
 
 from torch import Tensor
 
+from spikemesh.diloco.rounds.worker import StepReport
+
 DEVICE_READ_PERIOD_S = 1.0
 """Reading a loss from a GPU waits for that GPU, so it is done at most this often."""
-
-
-class LoggedStep(NamedTuple):
-    loss: float | None
-    num_tokens: int
-
-    @property
-    def metrics(self) -> dict[str, float]:
-        return {}
 
 
 class StepLog:
@@ -37,8 +29,8 @@ class StepLog:
             self._next_read_s = time.monotonic() + DEVICE_READ_PERIOD_S
         self._loss = float(loss.detach() if isinstance(loss, Tensor) else loss)
 
-    def take_report(self) -> LoggedStep:
+    def take_report(self) -> StepReport:
         """Return the report of the step that has just been taken."""
-        report = LoggedStep(loss=self._loss, num_tokens=self.num_tokens)
+        report = StepReport(loss=self._loss, num_tokens=self.num_tokens)
         self.num_tokens = 0
         return report

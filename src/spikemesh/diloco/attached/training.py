@@ -13,7 +13,7 @@ from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.outer.step import Floats
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.worker import TrainingPlan, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
@@ -96,7 +96,8 @@ class AttachedTraining:
         return Worker(
             node=session.node,
             loop=serve_loop,
-            plan=TrainingPlan(num_rounds=None, inner_steps=round_length.num_steps),
+            num_rounds=None,
+            inner_steps=round_length.num_steps,
             folder=session.folder.path,
             get_pause_reason=get_pause_reason,
             restart_hint="Start your training script again to continue.",

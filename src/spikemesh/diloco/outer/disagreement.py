@@ -15,14 +15,14 @@ Shape letters: A is the number of trainable parameters, and S the number of them
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
 from spikemesh.diloco.outer.optimizer import Floats, OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, open_delta
+from spikemesh.swarm.codec import WEIGHT_ONE, open_delta
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 
@@ -35,136 +35,106 @@ DRIFT_BYTES = 4
 """The disk space of the drift, per parameter."""
 
 
-class Arrivals(NamedTuple):
-    """The updates that have reached the merged weights since this worker's last round ended, including its own.
+class AgreementMeter:
+    """Sums this worker's changes and the others' on a sample of the parameters, over the rounds in which both train.
 
-    Attributes:
-        total_weight: The sum of their weights. A weight is at most 1.
-        has_others: Whether one of them is from another worker.
+    The noise of single rounds averages out in these sums, whereas a difference in the data does not. Call `measure`
+    before each `OuterOptimizer.compute_update`, and `record_update` after it.
     """
 
-    total_weight: float
-    has_others: bool
+    def __init__(self, outer: OuterOptimizer) -> None:
+        self._outer = outer
+        size = outer.num_coordinates
+        chunks = np.linspace(0, count_chunks(size) - 1, min(count_chunks(size), MAX_SAMPLED_CHUNKS)).round()
+        starts = [int(chunk) * CHUNK_COORDINATES for chunk in chunks]
+        self._spans = [slice(start, min(start + CHUNK_COORDINATES, size)) for start in starts]
+        self._cosine: float | None = None
+        self._expected = self._sample(outer.merged)  # [S]: What the merged weights would be if nobody else had trained.
+        self._own_sum = np.zeros_like(self._expected)
+        self._others_sum = np.zeros_like(self._expected)
+
+    def measure(self, *, have_others_trained: bool) -> bool | None:
+        """At the end of a round, return whether this worker disagrees, or None if it has never trained with others.
+
+        Args:
+            have_others_trained: Whether another worker's update has reached the merged weights during this round.
+        """
+        merged = self._sample(self._outer.merged)
+        if have_others_trained:
+            self._own_sum += self._sample(self._outer.live) - merged
+            self._others_sum += merged - self._expected
+            norms = np.linalg.norm(self._own_sum) * np.linalg.norm(self._others_sum)
+            self._cosine = float(self._own_sum @ self._others_sum / norms) if 0 < norms < np.inf else None
+        self._expected = merged
+        return None if self._cosine is None else self._cosine < MIN_AGREEMENT
+
+    def record_update(self, result: RoundResult) -> None:
+        """Note what this worker has sent, so that it is not taken for the others' work when it is merged."""
+        sent = np.concatenate([*_iter_sent_values(self._outer, result, self._spans)])
+        self._expected += sent * np.float32(result.weight / WEIGHT_ONE)
+
+    def _sample(self, vector: Vector) -> Floats:
+        return np.concatenate([vector[span] for span in self._spans])
 
 
-class Disagreement:
-    """One worker's disagreement with the others. To forget it, for example after a retraction, create a new one.
+class Drift:
+    """One worker's drift [A]. It is zero at the end of the round in which it is created.
 
-    Before each `OuterOptimizer.compute_update`, call `measure`, and then `cancel_drift` or `forget_drift`. After it,
-    call `record_update`.
+    Call `record_update` after each `OuterOptimizer.compute_update`. In the later rounds, call `cancel` before it.
 
     Args:
         scratch_folder: Where a large drift is kept (see `Scratch`).
     """
 
-    def __init__(self, outer: OuterOptimizer, *, fixed_point_exponent: int, scratch_folder: Path | None) -> None:
+    def __init__(self, outer: OuterOptimizer, scratch_folder: Path | None) -> None:
         self._outer = outer
-        self._exponent = fixed_point_exponent
-        self._scratch_folder = scratch_folder
-        self._meter = _AgreementMeter(outer.merged)
-        self._drift: _DiskVector | None = None
-        self._last_merged: Vector | None = None  # This holds on to an old accumulator, so only a drift keeps it.
+        self._last_merged = outer.merged  # This holds on to an old accumulator.
+        self._values = Scratch(DRIFT_BYTES * outer.num_coordinates, scratch_folder)
+        for span in iter_tiles(outer.num_coordinates):
+            self._values.write(DRIFT_BYTES * span.start, bytes(DRIFT_BYTES * (span.stop - span.start)))
 
-    @property
-    def agreement(self) -> float | None:
-        """The cosine between this worker's updates and the others', or None if they have not trained together."""
-        return self._meter.cosine
+    def cancel(self, total_weight: float) -> None:
+        """Shrink the local update. All workers must do so, or those that do not would take over the model.
 
-    def measure(self, arrivals: Arrivals) -> bool | None:
-        """At the end of a round, return whether this worker disagrees, or None if it has never trained with others."""
-        self._meter.end_round(self._outer.live, self._outer.merged, has_others=arrivals.has_others)
-        return None if self.agreement is None else self.agreement < MIN_AGREEMENT
-
-    def cancel_drift(self, arrivals: Arrivals) -> None:
-        """Shrink the local update. All workers must do so, or those that do not would take over the model."""
-        if self._drift is None or self._last_merged is None:
-            self._drift = _DiskVector(self._outer.num_coordinates, self._scratch_folder)
-        else:
-            self._subtract_drift(self._drift, self._last_merged, arrivals)
-        self._last_merged = self._outer.merged
-
-    def _subtract_drift(self, drift: _DiskVector, last_merged: Vector, arrivals: Arrivals) -> None:
+        Args:
+            total_weight: The sum of the weights, each at most 1, of the updates that have reached the merged weights
+                since the last round ended. That includes this worker's own update.
+        """
         outer = self._outer
         for span in iter_tiles(outer.num_coordinates):
             merged = outer.merged[span]
             local_update = outer.live[span] - merged
-            mean_update = (merged - last_merged[span]) / np.float32(arrivals.total_weight or 1.0)
+            mean_update = (merged - self._last_merged[span]) / np.float32(total_weight or 1.0)
             # Otherwise one huge update, which may be poison, would decide for a long time what this worker publishes.
-            _limit_norm_(mean_update, float(np.linalg.norm(local_update)))
-            values = drift.add(span, -DRIFT_RATE * mean_update)
-            canceled = np.clip(values, np.minimum(local_update, 0), np.maximum(local_update, 0))
-            outer.live[span] = merged + (local_update - canceled)
+            max_norm = float(np.linalg.norm(local_update))
+            norm = float(np.linalg.norm(mean_update))
+            if norm > max_norm:
+                mean_update *= np.float32(max_norm / norm)
 
-    def forget_drift(self) -> None:
-        self._drift = None
-        self._last_merged = None
+            drift = self._add(span, -DRIFT_RATE * mean_update)
+            canceled = np.clip(drift, np.minimum(local_update, 0), np.maximum(local_update, 0))
+            outer.live[span] = merged + (local_update - canceled)
+        self._last_merged = outer.merged
 
     def record_update(self, result: RoundResult) -> None:
-        """Note what this worker has sent."""
-        outer = self._outer
-        delta = open_delta(result.delta, num_coordinates=outer.num_coordinates, max_buffer_bytes=len(result.delta))
-        sample = np.concatenate([self._decode(delta, span) for span in self._meter.spans])
-        self._meter.record_own_update(sample * np.float32(result.weight / WEIGHT_ONE))
-        if self._drift is not None:
-            for span in iter_tiles(outer.num_coordinates):
-                self._drift.add(span, DRIFT_RATE * self._decode(delta, span))
+        """Add what this worker has sent."""
+        spans = [*iter_tiles(self._outer.num_coordinates)]
+        for span, sent in zip(spans, _iter_sent_values(self._outer, result, spans), strict=True):
+            self._add(span, DRIFT_RATE * sent)
 
-    def _decode(self, delta: PackedDelta, span: slice) -> Floats:
-        sent = delta.get_tile(span).unpack()
-        values = np.zeros(span.stop - span.start, np.float32)
-        values[sent.indices] = sent.dequantize(self._exponent)
-        return values
-
-
-class _AgreementMeter:
-    """Sums this worker's changes and the others' on a sample of the parameters, over the rounds in which both train.
-
-    The noise of single rounds averages out in these sums, whereas a difference in the data does not.
-    """
-
-    def __init__(self, merged: Vector) -> None:
-        size = merged.shape[0]
-        chunks = np.linspace(0, count_chunks(size) - 1, min(count_chunks(size), MAX_SAMPLED_CHUNKS)).round()
-        starts = [int(chunk) * CHUNK_COORDINATES for chunk in chunks]
-        self.spans = [slice(start, min(start + CHUNK_COORDINATES, size)) for start in starts]
-        self.cosine: float | None = None
-        self._expected = self._sample(merged)  # [S]: What the merged weights would be if nobody else had trained.
-        self._own_sum = np.zeros_like(self._expected)
-        self._others_sum = np.zeros_like(self._expected)
-
-    def end_round(self, live: Vector, merged: Vector, *, has_others: bool) -> None:
-        sample = self._sample(merged)
-        if has_others:
-            self._own_sum += self._sample(live) - sample
-            self._others_sum += sample - self._expected
-            norms = np.linalg.norm(self._own_sum) * np.linalg.norm(self._others_sum)
-            self.cosine = float(self._own_sum @ self._others_sum / norms) if 0 < norms < np.inf else None
-        self._expected = sample
-
-    def record_own_update(self, weighted_sample: Floats) -> None:
-        self._expected += weighted_sample
-
-    def _sample(self, vector: Vector) -> Floats:
-        return np.concatenate([vector[span] for span in self.spans])
-
-
-class _DiskVector:
-    """A float32 vector that starts at zero, and is on disk if it is large."""
-
-    def __init__(self, size: int, folder: Path | None) -> None:
-        self._scratch = Scratch(DRIFT_BYTES * size, folder)
-        for span in iter_tiles(size):
-            self._scratch.write(DRIFT_BYTES * span.start, bytes(DRIFT_BYTES * (span.stop - span.start)))
-
-    def add(self, span: slice, values: Floats) -> Floats:
-        """Add `values` to the coordinates `span`, and return the sum."""
+    def _add(self, span: slice, values: Floats) -> Floats:
+        """Add `values` to the coordinates `span` of the drift, and return the sum."""
         offset = DRIFT_BYTES * span.start
-        total = np.frombuffer(self._scratch.read(offset, values.nbytes), np.float32) + values
-        self._scratch.write(offset, total.data)
+        total = np.frombuffer(self._values.read(offset, values.nbytes), np.float32) + values
+        self._values.write(offset, total.data)
         return total
 
 
-def _limit_norm_(values: Floats, max_norm: float) -> None:
-    norm = float(np.linalg.norm(values))
-    if norm > max_norm:
-        values *= np.float32(max_norm / norm)
+def _iter_sent_values(outer: OuterOptimizer, result: RoundResult, spans: Sequence[slice]) -> Iterator[Floats]:
+    """Yield the changes that an update sends for each of the `spans`, with zeros where it sends none."""
+    delta = open_delta(result.delta, num_coordinates=outer.num_coordinates, max_buffer_bytes=len(result.delta))
+    for span in spans:
+        sent = delta.get_tile(span).unpack()
+        values = np.zeros(span.stop - span.start, np.float32)
+        values[sent.indices] = sent.dequantize(outer.fixed_point_exponent)
+        yield values

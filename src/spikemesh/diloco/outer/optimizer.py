@@ -75,13 +75,6 @@ class LrMultiplier(NamedTuple):
     factor: float
 
 
-class _ChangeSize(NamedTuple):
-    scaled_rms: float
-    """The root mean square of the changes, each divided by its learning-rate multiplier."""
-    largest: float
-    """The largest magnitude of a change."""
-
-
 class OuterOptimizer:
     """Asynchronous DiLoCo (Douillard et al. 2023) with top-k sparsification and error reset, for one worker.
 
@@ -96,6 +89,9 @@ class OuterOptimizer:
         max_change_advice: A sentence that tells the user how to raise the limit of the self-check, if that is possible.
         merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
         scratch_folder: Where large temporary files go (see `Scratch`).
+
+    Attributes:
+        merged: The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them.
 
     Example:
         outer = OuterOptimizer(ParameterVector(model), OuterConfig())
@@ -120,17 +116,12 @@ class OuterOptimizer:
         self.num_coordinates = live.shape[0]
         # A factor of 0 means a frozen tensor, which has no changes to rescale.
         self._lr_multipliers = [multiplier for multiplier in lr_multipliers if multiplier.factor]
-        self._exponent = fixed_point_exponent
+        self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
         self._scratch_folder = scratch_folder
-        self._merged: Vector = _keep(live[:] if merged is None else merged)
+        self.merged: Vector = _keep(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
-
-    @property
-    def merged(self) -> Vector:
-        """The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them."""
-        return self._merged
 
     def rebase(self, theta: Vector) -> None:
         """Switch to the merged weights `theta` [A], preserving the local update `live - merged`.
@@ -139,12 +130,12 @@ class OuterOptimizer:
         """
         for span, local_update in self._iter_local_update():
             self.live[span] = theta[span] + local_update
-        self._merged = _keep(theta)
+        self.merged = _keep(theta)
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
         self._overwrite_live(theta)
-        self._merged = _keep(theta)
+        self.merged = _keep(theta)
         self._num_rounds = 0
         self._kept_change = 0.0
 
@@ -207,8 +198,15 @@ class OuterOptimizer:
 
         # The first pass over the weights measures the changes, and finds the threshold for the largest ones.
         top_k = TiledTopK(fraction)
-        change = self._measure_local_update(top_k)
-        self._check_scale(change.scaled_rms - self._kept_change, max_change)
+        sum_of_squares = 0.0
+        largest_change = 0.0
+        for span, local_update in self._iter_local_update():
+            scores = self._divide_by_lr(local_update, span)
+            top_k.count(scores)
+            sum_of_squares += _sum_squares(scores)
+            largest_change = max(largest_change, local_update.max(), -local_update.min())
+        del local_update, scores  # The second pass would otherwise hold two more tiles.
+        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change, max_change)
 
         # The second pass takes those out of the live weights, and encodes them.
         self._num_rounds += 1
@@ -222,36 +220,24 @@ class OuterOptimizer:
             delta=encoded,
             weight=weight,
             num_tokens=num_tokens,
-            num_sent=int(delta.num_sent.sum()),
-            is_clipped=bool(change.largest > math.ldexp(MAX_SENT_VALUE, self._exponent)),
+            is_clipped=bool(largest_change > math.ldexp(MAX_SENT_VALUE, self.fixed_point_exponent)),
             loss_change=loss_change,
         )
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - merged` for it."""
         for span in iter_tiles(self.num_coordinates):
-            yield span, self.live[span] - self._merged[span]
-
-    def _measure_local_update(self, top_k: TiledTopK) -> _ChangeSize:
-        """Return the size of the local update. The same pass lets `top_k` count the values, to find its threshold."""
-        sum_of_squares = 0.0
-        largest = 0.0
-        for span, local_update in self._iter_local_update():
-            scores = self._divide_by_lr(local_update, span)
-            top_k.count(scores)
-            sum_of_squares += _sum_squares(scores)
-            largest = max(largest, local_update.max(), -local_update.min())
-        return _ChangeSize(scaled_rms=math.sqrt(sum_of_squares / self.num_coordinates), largest=largest)
+            yield span, self.live[span] - self.merged[span]
 
     def _extract_tiles(self, top_k: TiledTopK, fraction: float, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the live weights."""
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
             indices = top_k.select(self._divide_by_lr(local_update, span))
-            sent = compress(local_update, indices, fraction, self._exponent)
-            keep_remainder_(local_update, sent.indices, sent.dequantize(self._exponent), momentum)
+            sent = compress(local_update, indices, fraction, self.fixed_point_exponent)
+            keep_remainder_(local_update, sent.indices, sent.dequantize(self.fixed_point_exponent), momentum)
             sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
-            self.live[span] = self._merged[span] + local_update
+            self.live[span] = self.merged[span] + local_update
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
@@ -282,7 +268,7 @@ class OuterOptimizer:
 
     def _check_loss(self, delta: PackedDelta, weight: int, evaluate: Callable[[], float | None]) -> float | None:
         """Return how adding the weighted `delta` changes the merged model's loss."""
-        with self.use_weights(self._merged):
+        with self.use_weights(self.merged):
             before = evaluate()
             self._add_to_live(delta, weight)
             after = evaluate()
@@ -303,7 +289,7 @@ class OuterOptimizer:
         for span in iter_tiles(self.num_coordinates):
             sent = delta.get_tile(span).unpack()
             updated = self.live[span]
-            updated[sent.indices] += sent.dequantize(self._exponent) * factor
+            updated[sent.indices] += sent.dequantize(self.fixed_point_exponent) * factor
             self.live[span] = updated
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
@@ -334,7 +320,7 @@ class OuterOptimizer:
         }
         check_state(state, spec)
         for span in iter_tiles(self.num_coordinates):
-            self.live[span] = self._merged[span] + state["local_update"][span]
+            self.live[span] = self.merged[span] + state["local_update"][span]
         self._num_rounds = state["num_rounds"][:].item()
         self._kept_change = state["kept_change"][:].item()
 

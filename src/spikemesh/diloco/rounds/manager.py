@@ -61,24 +61,12 @@ A rebase reads the accumulator twice. In a large swarm, doing so after every upd
 """
 
 
-class MergedWeights(NamedTuple):
-    """The merged weights, and whether the run was rolled back since training last took them."""
-
-    theta: Vector
-    is_rolled_back: bool
-
-
 class Unpublished(NamedTuple):
     """How many updates were withheld or refused, and the reason and the round (from 1) of the last one."""
 
     num_updates: int = 0
     reason: str = ""
     round: int = -1
-
-
-def never_pause() -> Notice | None:
-    """Return no pause reason, which means that training continues."""
-    return None
 
 
 class RoundManager:
@@ -96,7 +84,7 @@ class RoundManager:
         node: Node,
         num_rounds: int,
         folder: Path,
-        get_pause_reason: Callable[[], Notice | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None],
     ) -> None:
         self._node = node
         self._ledger = node.ledger
@@ -125,6 +113,11 @@ class RoundManager:
         self._is_guest = False  # The node's role when the last round ended.
 
     @property
+    def rollback_id(self) -> int:
+        """Identifies the last rollback before the weights that training last took."""
+        return self.records.manifest.body.rollback_id
+
+    @property
     def is_finished(self) -> bool:
         """Whether all rounds are complete. A rollback can make this False again."""
         return self.num_completed >= self.num_rounds and not self.is_rolled_back
@@ -132,7 +125,7 @@ class RoundManager:
     @property
     def is_rolled_back(self) -> bool:
         """Whether the run was rolled back since training last took the merged weights."""
-        return self._ledger.manifest.body.rollback_id != self.records.manifest.body.rollback_id
+        return self._ledger.manifest.body.rollback_id != self.rollback_id
 
     @property
     def is_interrupted(self) -> bool:
@@ -158,11 +151,6 @@ class RoundManager:
     def is_rebase_due(self) -> bool:
         """Whether training should take new merged weights in the middle of a round."""
         return self.has_new_weights and self._node.clock.monotonic_s() >= self._next_rebase_s
-
-    @property
-    def progress(self) -> float:
-        """Completed fraction of the run, from 0 to 1."""
-        return self.num_completed / self.num_rounds
 
     def get_pause_reason(self) -> Notice | None:
         """Return why training cannot continue now, or None if it can."""
@@ -198,7 +186,7 @@ class RoundManager:
         damage = describe_damaged_file(path, "Training continues with a fresh optimizer state")
         if not path.exists():
             latest = self.records.get_latest(self._node.id)
-            if latest is not None and latest.rollback_id == self.records.manifest.body.rollback_id:
+            if latest is not None and latest.rollback_id == self.rollback_id:
                 self._node.events.emit(damage)
             return True
         try:
@@ -235,18 +223,17 @@ class RoundManager:
         swarm_completed = min(self._estimate_swarm_rounds(), max(counts, default=0))
         self.num_completed = skip_to_swarm(self.num_completed, swarm_completed)
 
-    def take_weights(self) -> MergedWeights:
+    def take_weights(self) -> Vector:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
-        replica = self._ledger.replica
-        is_rolled_back = replica.records.manifest.body.rollback_id != self.records.manifest.body.rollback_id
-        theta = self._materialize(replica)
-        if is_rolled_back:
+        old_rollback_id = self.rollback_id
+        theta = self._materialize(self._ledger.replica)
+        if self.rollback_id != old_rollback_id:
             self._read_position()
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
         self._keep_up()
-        return MergedWeights(theta, is_rolled_back)
+        return theta
 
     def _materialize(self, replica: Replica) -> Vector:
         self._last_replica = ref(replica)
@@ -318,7 +305,7 @@ class RoundManager:
             run_id=self._ledger.run_id,
             signer=self._node.id,
             proof=self._node.context.proof,
-            rollback_id=self.records.manifest.body.rollback_id,
+            rollback_id=self.rollback_id,
             weight=result.weight,
             delta_hash=blake3(result.delta).digest(),
             delta_bytes=len(result.delta),
@@ -383,7 +370,7 @@ class RoundManager:
 
     @property
     def _states(self) -> SavedStates:
-        return SavedStates(self._folder, self.records.manifest.body.rollback_id)
+        return SavedStates(self._folder, self.rollback_id)
 
 
 def _find_max_seq(records: RecordSet, key: bytes) -> int:

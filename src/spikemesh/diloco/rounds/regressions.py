@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import takewhile
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
@@ -54,9 +53,8 @@ MAX_CHECK_TIME_FRACTION = 0.05
 """A worker that has finished spends at most this fraction of its time on measuring the merged model."""
 
 
-class Evaluate(Protocol):
-    def __call__(self, theta: Vector | None = None, /) -> float | None:
-        """Return the held-out loss of `theta`, by default of the merged weights that training last took, or None."""
+Evaluate = Callable[[Vector], float | None]
+"""Returns the held-out loss of the given weights, or None if there is none."""
 
 
 class Regression(msgspec.Struct, frozen=True, kw_only=True):
@@ -156,7 +154,7 @@ class RegressionDetector:
             return None
         return regression.describe(self._unit, self._path.parent.absolute())
 
-    def check(self, evaluate: Callable[[Vector], float | None]) -> None:
+    def check(self, evaluate: Evaluate) -> None:
         """After training, measure the node's current model, unless it has been measured already."""
         ledger = self._node.ledger
         replica = ledger.replica
@@ -167,14 +165,14 @@ class RegressionDetector:
         duration_s = self._node.clock.monotonic_s() - start_s
         self._next_check_s = start_s + max(MIN_CHECK_PERIOD_S, duration_s / MAX_CHECK_TIME_FRACTION)
 
-    def start_round(self, evaluate: Evaluate, records: RecordSet) -> None:
-        """Measure the merged weights that training has taken, which are those of `records`."""
-        loss = evaluate()
+    def start_round(self, evaluate: Evaluate, theta: Vector, records: RecordSet) -> None:
+        """Measure the merged weights `theta` that training has taken, which are those of `records`."""
+        loss = evaluate(theta)
         is_first_on_this_data = self._record(loss, records, evaluate)
         if loss is not None and is_first_on_this_data:
             self._warn_of_overwriting(loss, records)
 
-    def _record(self, loss: float | None, records: RecordSet, evaluate: Callable[[Vector], float | None]) -> bool:
+    def _record(self, loss: float | None, records: RecordSet, evaluate: Evaluate) -> bool:
         """Compare `loss` with the best. Return whether it is this worker's first loss on this data."""
         self._measured_state = _get_state(records)
         if loss is None or not math.isfinite(loss):

@@ -12,9 +12,9 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from spikemesh.diloco.rounds.manager import RoundManager, never_pause
+from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
@@ -22,28 +22,25 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import DatasetStatistics, WorkerStatistics
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.node import Node
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_count
 
 Result = TypeVar("Result")
 
 
-class StepReport(Protocol):
-    """What one inner step reports. `metrics` has any further numbers to show, by a name in snake case."""
-
-    @property
-    def loss(self) -> float | None: ...
-    @property
-    def num_tokens(self) -> int: ...
-    @property
-    def metrics(self) -> Mapping[str, float]: ...
-
-
 @dataclass(frozen=True, kw_only=True)
-class TrainingPlan:
-    """The length of a run: its number of rounds (None for no fixed end), and the number of inner steps per round."""
+class StepReport:
+    """What the training loop reports about one step of its optimizer.
 
-    num_rounds: int | None
-    inner_steps: int
+    Attributes:
+        loss: The training loss, if the loop knows it.
+        num_tokens: The number of tokens in the batch.
+        metrics: Any further numbers to show, by a name in snake case.
+    """
+
+    loss: float | None
+    num_tokens: int
+    metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass
@@ -83,6 +80,8 @@ class Worker:
 
     Args:
         loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
+        num_rounds: The length of the run, or None if it has no fixed end.
+        inner_steps: The number of steps per round, from which the remaining time is estimated.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
@@ -97,10 +96,11 @@ class Worker:
         *,
         node: Node,
         loop: Callable[[Worker], Awaitable[None]],
-        plan: TrainingPlan,
+        num_rounds: int | None,
+        inner_steps: int,
         folder: Path,
         dataset: DatasetStatistics | None = None,
-        get_pause_reason: Callable[[], Notice | None] = never_pause,
+        get_pause_reason: Callable[[], Notice | None] = lambda: None,
         check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
         check_metrics: Callable[[Mapping[str, float]], Iterable[Notice]] = lambda _: (),
@@ -108,9 +108,11 @@ class Worker:
     ) -> None:
         self._node = node
         self._loop = loop
-        self.plan = plan
-        num_rounds = plan.num_rounds or MAX_ROUNDS
-        self.rounds = RoundManager(node=node, num_rounds=num_rounds, folder=folder, get_pause_reason=get_pause_reason)
+        self._has_fixed_end = num_rounds is not None
+        self._inner_steps = inner_steps
+        self.rounds = RoundManager(
+            node=node, num_rounds=num_rounds or MAX_ROUNDS, folder=folder, get_pause_reason=get_pause_reason
+        )
         self._state = "starting"
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
@@ -157,20 +159,20 @@ class Worker:
         rounds = self.rounds
         totals = self._totals
         losses = self.detector.losses
-        remaining_steps = (rounds.num_rounds - rounds.num_completed) * self.plan.inner_steps
+        remaining_steps = (rounds.num_rounds - rounds.num_completed) * self._inner_steps
         return WorkerStatistics(
             state="paused" if rounds.pause_reason else self._state,
             pause_reason=rounds.pause_reason,
             round=rounds.num_completed,
-            num_rounds=self.plan.num_rounds,
+            num_rounds=rounds.num_rounds if self._has_fixed_end else None,
             step=totals.num_steps,
             num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             loss=totals.loss,
             held_out_loss=losses[-1].loss_nats if losses else None,
-            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self.plan.num_rounds else None,
+            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self._has_fixed_end else None,
             metrics=totals.metrics,
-            progress=rounds.progress,
+            progress=rounds.num_completed / rounds.num_rounds,
             num_unpublished=rounds.unpublished.num_updates,
             notices=tuple(self._find_notices()),
             restart_hint=self._restart_hint,
@@ -208,16 +210,13 @@ class Worker:
         """Run a coroutine of `rounds` in the node's event loop, and return its result."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._event_loop))
 
-    def start_round(self, evaluate: Evaluate) -> None:
-        """Note that training starts a round or continues it. Once per round, record the merged model's loss."""
+    def start_round(self, evaluate: Evaluate, theta: Vector) -> None:
+        """Note that training starts or continues a round. Once per round, measure the merged weights `theta`."""
         self._state = "training"
-        records = self.rounds.records
-        rollback_id = records.manifest.body.rollback_id
-        is_new_round = (
-            rollback_id != self._round_start.rollback_id or self.rounds.num_completed != self._round_start.round
-        )
-        if is_new_round:
-            self.detector.start_round(evaluate, records)
+        rollback_id = self.rounds.rollback_id
+        last_start = self._round_start
+        if rollback_id != last_start.rollback_id or self.rounds.num_completed != last_start.round:
+            self.detector.start_round(evaluate, theta, self.rounds.records)
         self._round_start = _RoundStart(
             rollback_id=rollback_id,
             round=self.rounds.num_completed,

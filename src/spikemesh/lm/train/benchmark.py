@@ -72,10 +72,10 @@ def measure_device(
     for step in range(1 + num_steps):
         start_s = time.perf_counter()
         with SpikeMeter(model) as meter:
-            result = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
+            loss = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
         _ = meter.mean_rate  # The trainer reads it too. That waits for the device to finish the step.
         seconds.append(time.perf_counter() - start_s)
-        losses.append(result.loss)
+        losses.append(loss)
         progress.advance(1)
     return DeviceReport(
         plan=accumulator.plan,

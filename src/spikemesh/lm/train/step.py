@@ -9,7 +9,6 @@ Shape letters: B is the batch size and L is the sequence length.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from itertools import pairwise
 
 import torch
@@ -19,15 +18,6 @@ from torch import Tensor
 from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
-
-
-@dataclass(frozen=True)
-class StepResult:
-    """The mean loss in nats per byte, the gradient norm before clipping, and the number of tokens in the batch."""
-
-    loss: float
-    grad_norm: float
-    num_tokens: int
 
 
 def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: float, train_config: TrainConfig) -> None:

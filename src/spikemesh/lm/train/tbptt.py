@@ -20,7 +20,7 @@ from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan
-from spikemesh.lm.train.step import StepResult, clip_and_step
+from spikemesh.lm.train.step import clip_and_step
 
 
 class TBPTTRunner:
@@ -46,11 +46,11 @@ class TBPTTRunner:
         """Forget the carried neuron states."""
         self._states.clear()
 
-    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepResult:
-        """Take one optimizer step with learning rate `lr` on the batch for `step`."""
+    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> float:
+        """Take one optimizer step with learning rate `lr` on the batch for `step`. Return its loss in nats per byte."""
         loss, grad_norm = self.backward(model, step)
         clip_and_step(model, optimizer, grad_norm, lr, self._config)
-        return StepResult(loss.item(), float(grad_norm), self._config.batch_size * self._config.seq_len)
+        return loss.item()
 
     def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
         """Store the gradient for the batch of `step` in the model. Return the loss and the gradient's norm."""

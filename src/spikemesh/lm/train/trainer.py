@@ -9,11 +9,11 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import numpy as np
+from torch import Tensor, nn
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
@@ -23,6 +23,7 @@ from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State, check_state
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
+from spikemesh.diloco.rounds.worker import StepReport
 from spikemesh.lm.data.corpus import take_eval_sequences
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
@@ -31,7 +32,6 @@ from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.data_parallel import DataParallelRunner
 from spikemesh.lm.train.device import DevicePlan
-from spikemesh.lm.train.device_weights import DeviceWeights
 from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner
@@ -43,29 +43,6 @@ MIN_FLOOR_TOPK = 0.25
 
 FOREGROUND_DEVICES = ("cpu", "mps")
 """These devices train in main memory, where the copies for background jobs would crowd out the model."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class StepStatistics:
-    """The metrics of one inner step.
-
-    Attributes:
-        step: The number of steps that this worker has taken, including this one.
-        loss: The training loss in nats per byte.
-        spike_rate: The fraction of the neurons that fire per token.
-        learning_rate: The learning rate before per-tensor multipliers.
-        num_tokens: The number of tokens in the batch.
-    """
-
-    step: int
-    loss: float
-    spike_rate: float
-    learning_rate: float
-    num_tokens: int
-
-    @property
-    def metrics(self) -> dict[str, float]:
-        return {"spike_rate": self.spike_rate}
 
 
 class Trainer(LocalModel):
@@ -92,8 +69,7 @@ class Trainer(LocalModel):
 
     Attributes:
         model: The model that is being trained.
-        learner: Connects the model to a run.
-        step: The number of steps that this worker has taken. It selects the next batch.
+        learner: Connects the model to a run. Its number of steps selects the next batch.
 
     Raises:
         InvalidData: If `initial_weights` does not match `config`.
@@ -127,7 +103,6 @@ class Trainer(LocalModel):
         self._held_out = held_out
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
-        self.step = 0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -164,7 +139,7 @@ class Trainer(LocalModel):
             report = self.train_step(hook.progress)
             hook.after_step(report)
 
-    def train(self, num_steps: int, progress: float) -> list[StepStatistics]:
+    def train(self, num_steps: int, progress: float) -> list[StepReport]:
         """Take `num_steps` steps without a node. `progress` is that of the first step."""
         reports = []
         for index in range(num_steps):
@@ -173,21 +148,19 @@ class Trainer(LocalModel):
             reports.append(report)
         return reports
 
-    def train_step(self, progress: float) -> StepStatistics:
-        """Take one step. `progress` is the completed fraction of the run, from 0 to 1, and sets the learning rate."""
+    def train_step(self, progress: float) -> StepReport:
+        """Take one step, which the caller must then have the learner count.
+
+        Args:
+            progress: The completed fraction of the run, from 0 to 1. It sets the learning rate.
+        """
         train_config = self.train_config
         lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
-            result = self._runner.train_step(self.model, self._optimizer, self.step, lr)
-        self.step += 1
+            loss = self._runner.train_step(self.model, self._optimizer, self.learner.step, lr)
         self._round_lr += lr
-        return StepStatistics(
-            step=self.step,
-            loss=result.loss,
-            spike_rate=meter.mean_rate,
-            learning_rate=lr,
-            num_tokens=result.num_tokens,
-        )
+        num_tokens = train_config.batch_size * train_config.seq_len
+        return StepReport(loss=loss, num_tokens=num_tokens, metrics={"spike_rate": meter.mean_rate})
 
     # --- What the learner needs. See `LocalModel`.
 
@@ -219,14 +192,33 @@ class Trainer(LocalModel):
         self._round_lr = 0.0
 
     def state(self, *, copy: bool) -> Tensors:
-        return {
-            **self._optimizer.state(copy=copy),
-            "step": np.array([self.step], np.int64),
-            "round_lr": np.array([self._round_lr], np.float64),
-        }
+        return {**self._optimizer.state(copy=copy), "round_lr": np.array([self._round_lr], np.float64)}
 
     def load_state(self, state: State) -> None:
-        check_state(state, {"step": ((1,), np.int64), "round_lr": ((1,), np.float64)})
+        check_state(state, {"round_lr": ((1,), np.float64)})
         self._optimizer.load_state(state)
-        self.step = state["step"][0:1].item()
         self._round_lr = state["round_lr"][0:1].item()
+
+
+class DeviceWeights:
+    """Lets a `Mirror` copy the model's parameters from and to their device, in the order of `ParameterVector`."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.trainable: dict[str, Tensor] = dict(sorted(model.named_parameters()))
+        self._stash: dict[str, Tensor] = {}
+
+    def read(self, name: str) -> Tensor:
+        return self.trainable[name].detach().cpu()
+
+    def write(self, name: str, values: Tensor) -> None:
+        self.trainable[name].detach().copy_(values)
+
+    def stash(self) -> None:
+        """Copy the weights on their device. Between steps, the gradients have left exactly that much room."""
+        with explain_out_of_memory():
+            self._stash = {name: values.detach().clone() for name, values in self.trainable.items()}
+
+    def unstash(self) -> None:
+        for name, values in self._stash.items():
+            self.write(name, values)
+        self._stash = {}
