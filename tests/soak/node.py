@@ -14,8 +14,8 @@ import msgspec
 import numpy as np
 
 from spikemesh.diloco.hook import StepHook
-from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.rounds.worker import StepReport, Worker
+from spikemesh.diloco.outer.result import RoundResult, StepReport
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, pages

@@ -20,7 +20,8 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import EndedRound, Learner
-    from spikemesh.diloco.rounds.worker import StepReport, Worker
+    from spikemesh.diloco.outer.result import StepReport
+    from spikemesh.diloco.rounds.worker import Worker
 
 
 class Outcome(Enum):

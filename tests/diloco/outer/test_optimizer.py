@@ -90,7 +90,7 @@ def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num
         momentum = compute_momentum(topk_fraction, num_workers, number)
         expected = UNSENT_DECAY * (local_update - sent) + momentum * sent
         np.testing.assert_allclose(get_live(optimizer) - optimizer.merged, expected, atol=1e-6)
-        assert np.count_nonzero(sent) == topk_fraction * SIZE
+        assert len(decode_delta(update.delta, num_coordinates=SIZE).indices) == topk_fraction * SIZE
 
 
 @pytest.mark.parametrize(

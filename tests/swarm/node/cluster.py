@@ -15,9 +15,9 @@ import numpy.typing as npt
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.worker import StepReport, Worker
+from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta

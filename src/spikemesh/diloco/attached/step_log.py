@@ -7,7 +7,7 @@ import time
 
 from torch import Tensor
 
-from spikemesh.diloco.rounds.worker import StepReport
+from spikemesh.diloco.outer.result import StepReport
 
 DEVICE_READ_PERIOD_S = 1.0
 """Reading a loss from a GPU waits for that GPU, so it is done at most this often."""

@@ -1,11 +1,27 @@
-"""What a training loop and its node hand each other at the end of a round."""
+"""What a training loop and its node hand each other after a step, and at the end of a round."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from spikemesh.utils.files.scratch import Blob
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepReport:
+    """What the training loop reports about one step of its optimizer.
+
+    Attributes:
+        loss: The training loss, if the loop knows it.
+        num_tokens: The number of tokens in the batch.
+        metrics: Any further numbers to show, by a name in snake case.
+    """
+
+    loss: float | None
+    num_tokens: int
+    metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 class Participation(NamedTuple):

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
@@ -26,21 +27,6 @@ from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_count
 
 Result = TypeVar("Result")
-
-
-@dataclass(frozen=True, kw_only=True)
-class StepReport:
-    """What the training loop reports about one step of its optimizer.
-
-    Attributes:
-        loss: The training loss, if the loop knows it.
-        num_tokens: The number of tokens in the batch.
-        metrics: Any further numbers to show, by a name in snake case.
-    """
-
-    loss: float | None
-    num_tokens: int
-    metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass

@@ -21,9 +21,9 @@ from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State, check_state
+from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.worker import StepReport
 from spikemesh.lm.data.corpus import take_eval_sequences
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
