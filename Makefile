@@ -59,25 +59,29 @@ docs: develop
 docs-serve: develop
 	$(BIN)/mkdocs serve
 
-# Uses one more process than cores, because many tests wait for the network. ARGS go to pytest: ARGS=--durations=20.
+# The tests to run after every change. ARGS go to pytest: ARGS=--durations=20.
+# All tests of a file run in one process, so that the file's fixtures are built once.
 test: develop
-	$(BIN)/pytest -m 'not long' -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
+	$(BIN)/pytest -m 'not long' -n $(WORKERS) --dist loadfile $(ARGS)
 
-# The slow tests, such as hundreds of process kills, a simulation of a thousand nodes, and the whole demo.
+# All other tests: those that are slow, or that need processes, sockets, a browser or a compiler.
+# Uses one more process than cores, because many of them wait for the network.
 test-long: develop
-	$(BIN)/pytest -m long -n $(WORKERS) --dist worksteal $(ARGS)
+	$(BIN)/pytest -m long -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
 
 # Runs the tests that use real time on one overloaded core, to show that none of them needs a fast machine.
 test-busy: develop
 	BIN=$(BIN) tests/busy.sh $(ARGS)
 
 # Tests the AVX-512 kernels on a CPU that has only AVX2, by emulating them with SIMDe (Debian: libsimde-dev).
+AVX512_PYTEST := PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest
 test-avx512: develop
 	rm -rf build/avx512
 	@CXXFLAGS='-w -include $(CURDIR)/tests/kernels/avx512/stand_in.hpp' $(STEP) 1/1 300 'Compiling emulated AVX-512 kernels' \
 		$(BIN)/pip wheel --quiet --no-deps --wheel-dir build/avx512 -C build-dir=build/avx512/objects \
 		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
-	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -m 'not long' -n $(WORKERS) --dist worksteal \
+	$(AVX512_PYTEST) tests/kernels/test_dispatch.py
+	$(AVX512_PYTEST) -m 'not long' -n $(WORKERS) --dist worksteal \
 		tests/kernels tests/swarm/codec tests/lm/layers tests/lm/model tests/lm/inference $(ARGS)
 
 check: develop

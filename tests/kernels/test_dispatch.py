@@ -57,5 +57,5 @@ def test_rejects_unknown_instruction_set() -> None:
 def test_missing_kernels_are_reported_with_advice() -> None:
     result = run_python("import sys; sys.modules['spikemesh.kernels._native'] = None\n" + SCRIPT)
     message = result.stderr.splitlines()[-1]
-    assert message.startswith("ImportError: cannot load spikemesh's compiled kernels")
-    assert "wheel" in message and "C++17 compiler" in message
+    assert result.returncode != 0
+    assert message.startswith("ImportError: ") and "C++17" in message

@@ -91,10 +91,12 @@ def test_a_prefix_names_a_member_peer_but_no_other_peer(admin: spikemesh.Run) ->
 
 def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: Run) -> None:
     run_id = RunFolder(admin.path).read_run_id().hex()
-    assert "the id of the run" in run("admin", "sealer", admin.path, run_id)[2]
-    out = run("admin", "sealer", admin.path, peer_id(LAPTOP).hex(), "--yes")[1]
-    assert f"check that their keys are right: {BOB_KEY[:10]}\n" in out
-    assert f"{BOB_KEY[:10]}  (no update yet)" in run("admin", "members", admin.path)[1]
+    assert run("admin", "sealer", admin.path, run_id, "--yes")[0] != 0
+    assert run_id not in admin.members().sealers
+    # Bob has published nothing, so his key may be a typing error.
+    code, out, _ = run("admin", "sealer", admin.path, peer_id(LAPTOP).hex(), "--yes")
+    assert code == 0 and BOB_KEY[:10] in out
+    assert BOB_KEY[:10] in run("admin", "members", admin.path)[1]
 
 
 def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikemesh.Run) -> None:

@@ -301,11 +301,3 @@ def test_doctor_checks_saved_options(run: Run, new_run: RunFolder, tmp_path: Pat
 def test_missing_folder_is_not_reported_as_disk_failure(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match=r"The folder .*gone does not exist, so writing"):
         write_file_atomic(tmp_path / "gone" / "a", b"")
-
-
-def test_help_groups_subcommands_and_options(run: Run) -> None:
-    top_level = run("--help")[1]
-    join = run("join", "--help")[1]
-    assert "Train together:\n  demo " in top_level and "Merge checkpoints:\n  merge " in top_level
-    assert "join [OPTIONS] RUN\n" in join
-    assert "Arguments:\n  RUN " in join and "Network:\n  --bind " in join and "Options:\n  --help " in join

@@ -5,6 +5,7 @@ Reading a dataset, reading or hashing a model and starting a node all fail here,
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import shutil
@@ -132,7 +133,9 @@ def test_call_is_refused_at_once(message: str, call: Callable[[], object]) -> No
 @pytest.mark.parametrize("command", ["init a/new", "join TICKET --folder a/new", "export run -o new.safetensors"])
 def test_read_only_folder_is_refused_at_once(run: Run, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setattr(os, "access", lambda _, mode: mode != os.W_OK)  # Permissions would not stop root.
-    assert "Permission denied" in run(*command.replace("TICKET", TICKET).split())[2]
+    code, _, err = run(*command.replace("TICKET", TICKET).split())
+    assert code != 0
+    assert os.strerror(errno.EACCES) in err
 
 
 def test_model_that_exceeds_the_disk_is_refused_at_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

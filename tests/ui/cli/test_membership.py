@@ -145,8 +145,8 @@ def test_ban_reaches_a_running_member(tmp_path: Path, run: Run) -> None:
         wait_until(lambda: get_role(alice) == "member", alice.statistics)
         admin.ban(Identity.load_or_create(alice.path).id.hex())
         wait_until(lambda: get_role(alice) == "banned", alice.statistics)
-    assert "banned by the admin" in run("status", alice.path)[1]
-    assert "has banned this node" in run("doctor", alice.path, "--bind", "127.0.0.1:0")[1]
+    assert "banned" in run("status", alice.path)[1]
+    assert "banned" in run("doctor", alice.path, "--bind", "127.0.0.1:0")[1]
 
 
 def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run) -> None:

@@ -126,7 +126,9 @@ def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
 
 def test_input_is_not_overwritten(run: Run) -> None:
     inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
-    assert "would destroy the input" in run("merge", *inputs, "-o", inputs[0], "--force")[2]
+    before = Path(inputs[0]).read_bytes()
+    assert run("merge", *inputs, "-o", inputs[0], "--force")[0] != 0
+    assert Path(inputs[0]).read_bytes() == before
 
 
 @pytest.mark.parametrize("changes", [{"max_event": 1}, {"gate": False}, {"norm": False}, {"conv_size": 2}], ids=str)

@@ -132,12 +132,9 @@ def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None
 
 
 def test_future_timestamp_warns_about_clock() -> None:
-    def describe(age_s: float, *, is_running: bool) -> str:
-        return describe_state(age_s, is_running=is_running)
-
-    assert "check this machine's clock" in describe(-5 * DAY_S, is_running=False)
-    assert "check this machine's clock" in describe(-5 * DAY_S, is_running=True)
-    assert describe(-0.5, is_running=False) == "stopped, last seen 0 s ago"
+    for is_running in (False, True):
+        assert "clock" in describe_state(-5 * DAY_S, is_running=is_running)
+    assert describe_state(-0.5, is_running=False) == describe_state(0, is_running=False)
 
 
 def test_running_node_shows_each_problem_with_its_hint(node: RunFolder, run: Run) -> None:

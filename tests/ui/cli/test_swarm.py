@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -26,6 +26,7 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang
 from tests.hang import HANG_S
 from tests.run.moderated import assert_no_secrets, create_tiny_run
+from tests.shared import build_once
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import ControlledVolunteer, wait_for
 
@@ -52,10 +53,8 @@ def get_error_line(stderr: str) -> str:
     return lines[0]
 
 
-@pytest.fixture(scope="module")
-def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterator[Path]:
+def train_swarm(root: Path, text: Path) -> None:
     """Train a run with three workers, of which one is killed and restarted, and a fourth that joins late."""
-    root = tmp_path_factory.mktemp("run")
     create_tiny_run(root / "node-0", text, rounds=10)
     members = [make_worker(root, number, text) for number in range(4)]
     first, second, third, late = members
@@ -80,7 +79,11 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Iterat
         assert count_rounds(second) >= published
         assert statistics[1] is not None and statistics[1].num_starts == 2
         assert statistics[3] is not None and statistics[3].role == "member"
-    yield root
+
+
+@pytest.fixture(scope="module")
+def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
+    return build_once(tmp_path_factory, "finished-swarm", lambda root: train_swarm(root, text))
 
 
 def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:

@@ -13,6 +13,7 @@ import spikemesh
 from tests.hang import HANG_S
 from tests.machine import skip_unsupported
 from tests.network.conftest import lab, lab_works
+from tests.shared import build_once
 from tests.ui.cli.conftest import default_signals, run, text
 
 __all__ = ["default_signals", "lab", "lab_works", "run", "text"]
@@ -44,10 +45,12 @@ def page() -> Iterator[Page]:
 @pytest.fixture(scope="session")
 def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
     """A stopped node's folder, with TensorBoard logs in `logs` next to it. Every path contains "canary"."""
-    root = tmp_path_factory.mktemp("canary")
-    data = shutil.copytree(text, root / "data")
-    run = spikemesh.create(root / "run", data=data, preset="tiny", rounds=NUM_ROUNDS, buckets=[root / "bucket"])
-    options = {"tensorboard": str(root / "logs")}
-    with spikemesh.join(run, bind="127.0.0.1:0", name=HOSTILE_NAME, options=options) as joined:
-        joined.wait(HANG_S)
-    return run.path
+
+    def train(root: Path) -> None:
+        data = shutil.copytree(text, root / "data")
+        run = spikemesh.create(root / "run", data=data, preset="tiny", rounds=NUM_ROUNDS, buckets=[root / "bucket"])
+        options = {"tensorboard": str(root / "logs")}
+        with spikemesh.join(run, bind="127.0.0.1:0", name=HOSTILE_NAME, options=options) as joined:
+            joined.wait(HANG_S)
+
+    return build_once(tmp_path_factory, "canary", train) / "run"
