@@ -74,15 +74,14 @@ test-busy: develop
 	BIN=$(BIN) tests/busy.sh $(ARGS)
 
 # Tests the AVX-512 kernels on a CPU that has only AVX2, by emulating them with SIMDe (Debian: libsimde-dev).
-AVX512_PYTEST := PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest
 test-avx512: develop
 	rm -rf build/avx512
 	@CXXFLAGS='-w -include $(CURDIR)/tests/kernels/avx512/stand_in.hpp' $(STEP) 1/1 300 'Compiling emulated AVX-512 kernels' \
 		$(BIN)/pip wheel --quiet --no-deps --wheel-dir build/avx512 -C build-dir=build/avx512/objects \
 		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
-	$(AVX512_PYTEST) tests/kernels/test_dispatch.py
-	$(AVX512_PYTEST) -m 'not long' -n $(WORKERS) --dist worksteal \
-		tests/kernels tests/swarm/codec tests/lm/layers tests/lm/model tests/lm/inference $(ARGS)
+	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -n $(WORKERS) --dist worksteal \
+		tests/kernels/delta tests/kernels/merge tests/kernels/spiking tests/kernels/test_dispatch.py tests/swarm/codec \
+		tests/lm/layers tests/lm/model tests/lm/inference --ignore-glob '*fused*' $(ARGS)
 
 check: develop
 	$(BIN)/ruff check .

@@ -148,6 +148,7 @@ def test_rotating_neighbors_of_the_files_queries_and_keys_gives_our_attention_sc
     torch.testing.assert_close(their_queries @ their_keys.mT, queries @ keys.mT)
 
 
+@pytest.mark.long
 def test_every_memory_loop_reads_its_whole_buffer_once_per_step(tmp_path: Path) -> None:
     program = build_timer("memory", tmp_path)
     for loop in LOOPS.values():
@@ -155,6 +156,7 @@ def test_every_memory_loop_reads_its_whole_buffer_once_per_step(tmp_path: Path) 
             assert timer.take_turn(b"12345", num_untimed=2).num_bytes_read == 3 << 21
 
 
+@pytest.mark.long
 @torch.no_grad()
 def test_the_runtimes_timer_reads_on_from_turn_to_turn(tmp_path: Path) -> None:
     tokens = np.frombuffer(TEXT[:256], np.uint8).astype(np.int64)

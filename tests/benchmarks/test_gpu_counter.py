@@ -94,6 +94,7 @@ def test_counted_step_is_that_of_the_trainer() -> None:
     assert counter.costs == count_step(CONFIG, TRAIN_CONFIG, PLAN).costs
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fused", [False, True])
 def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The last micro-batch is smaller than the others."""

@@ -38,6 +38,7 @@ def test_lif_kernel_and_torch_loop_have_equal_spike_rates(monkeypatch: pytest.Mo
     assert kernel == pytest.approx(loop, abs=1e-4) and 0.05 < kernel < 0.5
 
 
+@pytest.mark.long
 def test_only_the_second_step_of_each_turn_is_timed() -> None:
     script = """
 from benchmarks.kernels.workers.protocol import serve_steps
@@ -48,6 +49,7 @@ serve_steps(lambda: {"seconds": next(step_numbers)})
     assert extract_seconds(replies) == {"a": [3, 5], "b": [3, 5]}
 
 
+@pytest.mark.long
 def test_failed_worker_raises_with_its_exit_code() -> None:
     with pytest.raises(RuntimeError, match="exited with code 3"), Worker([sys.executable, "-c", "raise SystemExit(3)"]):
         pass

@@ -33,11 +33,13 @@ def test_cpu_time_of_threads_and_children_counts():
     assert run.wall_s > 0.3
 
 
+@pytest.mark.long
 def test_failure_includes_last_line_of_stderr():
     run = meter.measure([sys.executable, "-c", "raise SystemExit('no such thing')"])
     assert run.error == "exit code 1: no such thing"
 
 
+@pytest.mark.long
 def test_limits_stop_a_run():
     slow = meter.measure([sys.executable, "-c", "import time; time.sleep(1000)"], limit_s=0.2)
     large = meter.measure(

@@ -40,6 +40,7 @@ def test_every_transformer_has_its_size_within_half_a_percent(kind: Kind) -> Non
         assert count == pytest.approx(recipe.size, rel=0.005)
 
 
+@pytest.mark.long
 def test_every_spiking_model_has_its_size_within_half_a_percent() -> None:
     ladder = [rung.list_seeds(num_layers)[0] for rung in LADDER.values() for num_layers in rung.num_seeds]
     for recipe in (*SPIKING_SIZES, BINARY, *WITHOUT.values(), *ladder):
@@ -99,6 +100,7 @@ def test_windows_score_each_byte_from_the_bytes_before_it(kind: Kind) -> None:
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", [SPIKING, STARTS["aided"]], ids=["spiking", "aided"])
 def test_resumed_training_is_bit_identical(recipe: Recipe, tmp_path: Path) -> None:
     recipe = replace(recipe, size=80_000)

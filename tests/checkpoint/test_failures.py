@@ -325,6 +325,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
 def test_full_disk_keeps_the_old_output(disk: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
     usage = shutil.disk_usage(folder)

@@ -137,6 +137,7 @@ SITUATIONS: dict[str, Callable[[Case], bool]] = {
 }
 
 
+@pytest.mark.long
 def test_strategy_generates_every_situation() -> None:
     missing = dict(SITUATIONS)
 

@@ -210,6 +210,7 @@ def test_mixed_dtypes_require_an_output_dtype(folder: Path) -> None:
     assert result["w"] == f32(0.5, 1.5, 2.5, 3.5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("one", sorted(reference.FORMATS.keys() - {"F64"}))
 @pytest.mark.parametrize("other", ["F64", "F32", "BF16"])
 def test_narrow_dtypes_are_widened_exactly(folder: Path, one: str, other: str) -> None:

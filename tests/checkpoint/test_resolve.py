@@ -44,6 +44,7 @@ def read_values(path: Path) -> dict[str, float]:
     return {name: values(raw)[0] for name, raw in read_safetensors(path).items()}
 
 
+@pytest.mark.long
 @given(st.sampled_from(["mean", "sum"]), st.lists(STEP, min_size=2, max_size=3))
 def test_weighting_a_merged_input_equals_weighting_its_values(method: str, steps: list[Any]) -> None:
     with temp_folder() as folder:

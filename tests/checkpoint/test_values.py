@@ -255,6 +255,7 @@ def repeat_values(numbers: Sequence[float], dtype: str, count: int) -> np.ndarra
     return np.resize(np.array(numbers, dtype), count)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("element", "dtype"), [("F32", "keep"), ("F32", "bf16"), ("F8_E5M2", "f32")])
 @pytest.mark.parametrize("num_threads", [1, 3])
 def test_merge_across_several_tiles(folder: Path, element: str, dtype: str, num_threads: int) -> None:

@@ -57,6 +57,7 @@ def test_every_merge_verifies(case: Case) -> None:
         assert verify(merge_report.out, workspace.inputs[::-1], num_threads=1, **extras).differences == ()
 
 
+@pytest.mark.long
 def test_verify_detects_every_flipped_byte(inputs: list[Path], folder: Path) -> None:
     """A flip in the data is located exactly. A flip in the header causes a difference or an error."""
     out = merge(inputs, out=folder / "out.safetensors", weights=[1, 2], method="sum").out

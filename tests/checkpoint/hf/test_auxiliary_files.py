@@ -240,6 +240,7 @@ def test_unreadable_subfolder_is_skipped(folder: Path, monkeypatch: pytest.Monke
     assert report.aux_files.skipped == ("lost+found/",)
 
 
+@pytest.mark.long
 def test_shorten_cache_paths_is_fast_on_adversarial_text() -> None:
     """Tensor names are untrusted. With regex backtracking, this test would not finish."""
     snapshot = f"/home/me/.cache/huggingface/hub/models--some.body--a-model/snapshots/{'9' * 40}"

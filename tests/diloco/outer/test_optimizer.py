@@ -95,7 +95,14 @@ def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num
 
 @pytest.mark.parametrize(
     ("topk_fraction", "num_workers", "lockstep"),
-    [(1 / 16, 1, True), (1 / 16, 4, True), (1 / 16, 16, False), (0.25, 4, False), (0.25, 16, True), (1.0, 4, True)],
+    [
+        (1 / 16, 1, True),
+        (1 / 16, 4, True),
+        (0.25, 4, False),
+        (1.0, 4, True),
+        pytest.param(1 / 16, 16, False, marks=pytest.mark.long),
+        pytest.param(0.25, 16, True, marks=pytest.mark.long),
+    ],
 )
 def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int, lockstep: bool) -> None:
     """A round covers between 2 % and 60 % of the distance, depending on the coordinate.

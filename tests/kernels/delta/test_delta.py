@@ -296,6 +296,7 @@ def _mutate(rng: np.random.Generator, chunks: Chunks) -> Chunks:
     return Chunks(chunks.num_coordinates, forms, counts, [len(data)], bytes(data))
 
 
+@pytest.mark.long
 @compiled
 @pytest.mark.parametrize("kind", ["wild", "0.004", "0.0156", "0.06", "0.25", "0.4", "0.5", "0.97"])
 def test_decoding_mutated_bytes_matches_reference(name: str, kind: str) -> None:

@@ -89,6 +89,7 @@ def test_many_inputs(method: Method, data: st.DataObject) -> None:
     check(data.draw(merge_cases(method, max_inputs=24)))
 
 
+@pytest.mark.long
 @by_method
 @by_dtype
 def test_maximum_inputs_and_total_weight(method: Method, dtype: DType) -> None:
@@ -121,6 +122,7 @@ def test_repeating_the_inputs_repeats_the_output(implementation: str, case: Merg
 FAST_PATH_DTYPES = {F32: torch.float32, BF16: torch.bfloat16, F16: torch.float16}
 
 
+@pytest.mark.long
 @by_method
 @pytest.mark.parametrize("dtype", FAST_PATH_DTYPES, ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("out_dtype", FAST_PATH_DTYPES, ids=lambda dtype: dtype.name)

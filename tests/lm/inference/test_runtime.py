@@ -122,6 +122,7 @@ def test_extreme_integers_do_not_overflow(weight_format: WeightFormat) -> None:
     assert all((population == 127).all() for population in levels.values())
 
 
+@pytest.mark.long
 def test_417_blocks_match_torch() -> None:
     config = make_config(num_layers=417, d_model=16, d_ff=16, max_event=1)
     assert len(assert_runtime_matches_torch(make_random_weights(config), b"def")) == 835
@@ -169,6 +170,7 @@ def test_greedy_text_matches_torch(weights: ModelWeights) -> None:
     assert len(set(text)) > 5
 
 
+@pytest.mark.long
 def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) -> None:
     sequences = TEXT[10_000 : 10_000 + 40 * 65].reshape(40, 65).astype(np.int64)
     sequences[:, 0] = ord("\n")  # Scoring predicts a document's first byte from a newline.

@@ -148,6 +148,7 @@ def test_graded_event_starts_at_one_unit_saturates_and_resets(dtype: torch.dtype
     assert v.flatten().tolist() == [0.75, 0, 0, 0, 0, 0]
 
 
+@pytest.mark.long
 def test_torch_compile_works_around_lif_and_block_sparse_linear() -> None:
     neurons = LIF(8, beta=0.9, surrogate_slope=SLOPE)
     synapses = BlockSparseLinear(8, 8, 4)

@@ -16,6 +16,8 @@ from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
+pytestmark = pytest.mark.long
+
 pytest.importorskip("triton")
 
 CONFIGS = {

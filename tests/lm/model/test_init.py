@@ -58,6 +58,7 @@ def test_every_neuron_fires_at_the_target_rate(variant: str, tokens: npt.NDArray
         assert float((rates - target).abs().max()) < 0.1, name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("variant", "max_ratio"), [("lif", 0.65), ("no-gate", 0.8), ("full", 0.99)])
 def test_balancing_lowers_the_stdp_drift(variant: str, max_ratio: float, tokens: npt.NDArray[np.int64]) -> None:
     """With the gate, there is less drift to remove. The effect is then so small that it needs several seeds."""

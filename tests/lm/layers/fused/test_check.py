@@ -24,7 +24,6 @@ pytest.importorskip("triton")
 
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 0)
-LONG_DTYPES = [pytest.param(dtype, marks=pytest.mark.long) for dtype in (torch.float32, torch.bfloat16)]
 
 
 def compare(*cases: Case) -> str | None:
@@ -38,7 +37,8 @@ def make_failing_case(error: Exception) -> Case:
     return Case("a kernel", fail, fail, [])
 
 
-@pytest.mark.parametrize("dtype", [torch.float16, *LONG_DTYPES], ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.bfloat16], ids=str)
 def test_correct_kernels_pass(dtype: torch.dtype) -> None:
     assert find_problem(lambda: [*iter_cases(dtype), *functional.list_lif_cases(dtype)], CPU, dtype) is None
 

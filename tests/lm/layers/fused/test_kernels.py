@@ -29,9 +29,10 @@ pytest.importorskip("triton")
 
 ROOT = Path(__file__).parents[4]
 KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
+LONG_SHAPES = [pytest.param(shape, marks=pytest.mark.long) for shape in (Shape(9, 8, 64), Shape(4, 2, 131))]
 
 
-@pytest.mark.parametrize("shape", [Shape(1, 1, 3), Shape(2, 3, 5), Shape(9, 8, 64), Shape(4, 2, 131)], ids=str)
+@pytest.mark.parametrize("shape", [Shape(1, 1, 3), Shape(2, 3, 5), *LONG_SHAPES], ids=str)
 def test_kernels_match_the_plain_layers(shape: Shape) -> None:
     """A sequence can be shorter than the convolution, and sizes may or may not fill the last program."""
     for case in (*iter_cases(torch.float32, shape), *list_lif_cases(torch.float32, shape)):
@@ -115,6 +116,7 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> list[Traffic]:
     return launches
 
 
+@pytest.mark.long
 def test_counted_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None:
     model = FusedModel(SpikingLM(FULL_CONFIG.replace(num_layers=1, d_ff=72)), torch.float16)
     logits, _ = model(torch.arange(15).view(5, 3))
