@@ -12,11 +12,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 
 import spikemesh
 from spikemesh.diloco.attached_model import read_state_dict
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.damage import find_damaged_files
 from spikemesh.run.folder import RunFolder
@@ -203,6 +205,17 @@ def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: P
     assert [entry["num_updates"] for entry in listed] == [None, None, 1]
 
 
+def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Path) -> None:
+    admin = spikemesh.open(folder)
+    stats = admin.statistics()
+    notices = (Notice.warning(Code.LOSS_RISEN, "the loss has risen"),)
+    RunFolder(folder).write_statistics(replace(stats, worker=replace(stats.worker, notices=notices)))
+    admin.invite("ada")
+    assert admin.statistics().worker.notices == notices
+    admin.retract([admin.log()[-1].id])
+    assert admin.statistics().worker.notices == ()
+
+
 def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:  # noqa: F811
     async def open_and_close(node: RunFolder) -> None:
         async with open_node(node, node.read_config(), model=SPIKING_MODEL, contact=None):
@@ -252,7 +265,7 @@ def test_member_without_training_validates_guests_once_it_is_a_sealer(text: Path
             ticket, tmp_path / "sealer", train=False, on_event=events.append, options=options, **LOOPBACK
         )
         admin.add_sealer(RunFolder(sealer.path).read_node_id().hex())
-        wait_until(lambda: any("named this node as a sealer" in str(event) for event in events), lambda: events)
+        wait_until(lambda: any(event.code == Code.SEALER_ROLE_GAINED for event in events), lambda: events)
     with sealer:
         train(sealer.get_ticket(invite=False), tmp_path / "guest", data=text)
     assert [entry.is_guest for entry in sealer.log()] == [True]

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
+from spikemesh.notices import Code
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt import Accumulator
@@ -23,7 +24,8 @@ from tests.soak.verdict import Figure, Observations, judge
 from tests.soak.world import BUDGET_BYTES, World
 from tests.support.deltas import decode_delta, to_fixed_point
 
-ALARM = re.compile(r"Traceback|panicked|never retrieved|peer_diverged|recomputed|identity_renewed|key_in_use")
+ALARMING_EVENTS = (Code.PEER_DIVERGED, Code.RECOMPUTED, Code.IDENTITY_RENEWED, Code.KEY_IN_USE)
+ALARM = re.compile("|".join(["Traceback", "panicked", "never retrieved", *ALARMING_EVENTS]))
 
 
 def run_soak(root: Path, seed: int, minutes: float, interrupt: threading.Event) -> list[Figure]:

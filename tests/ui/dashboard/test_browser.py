@@ -108,6 +108,7 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         check_accessibility(page)
         report(num_unanswered=0, findings=(), wrong_sum_signer="")
         expect(page.locator("#summary")).to_contain_text("This node is training")
+        expect(get_fact(page, "Spike rate")).to_have_text("0.0930")
         expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
 
 

@@ -113,6 +113,7 @@ def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, t
     assert (metrics["spikemesh_sealer_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
     expected = nats_to_bits(status.worker.held_out_loss)
     assert metrics["spikemesh_loss_held_out_bits_per_byte"] == pytest.approx(expected)
+    assert 0 < metrics["spikemesh_train_spike_rate"] == status.worker.metrics["spike_rate"]
 
 
 def test_metrics_name_each_sealer_and_its_problems(tmp_path: Path) -> None:
