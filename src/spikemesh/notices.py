@@ -28,7 +28,7 @@ SUBJECT_FIELDS = ("peer", "url", "path", "key", "update", "action")
 
 
 class Code(StrEnum):
-    """The kinds of notice. Each is a string, such as `"peer_connected"`, which programs can rely on."""
+    """The kinds of notice. Each is a string, such as `"peer_connected"`, for programs to test."""
 
     # Events of starting and stopping
     REQUESTING_RUN = auto()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from spikemesh.notices import Code
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.store import get_blob_path
@@ -119,7 +120,7 @@ def _flip_in_folder(world: World, fault: Fault) -> None:
 
     def is_reported() -> bool:
         lines = node.log_path.read_bytes()[log_bytes:].decode().splitlines()
-        return any("file_damaged" in line and path.name in line for line in lines)
+        return any(Code.FILE_DAMAGED in line and path.name in line for line in lines)
 
     def is_repaired() -> bool:
         is_needed = fault.file is File.WEIGHTS or digest in read_records(node.folder.path).manifest.signed.blobs
