@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.model_functions import SPIKING_MODEL
@@ -22,9 +21,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.utils.files.hub import check_dataset_exists
-
-if TYPE_CHECKING:
-    pass
 
 
 def create(

@@ -15,6 +15,7 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
     ├── TicketError            a ticket or a run's folder is not usable
+    │   └── ModelMismatch      the run trains another model
     ├── DataError              a dataset cannot be read
     ├── CheckpointError        checkpoints are incompatible or missing
     ├── StoreError             a local file operation failed

@@ -19,8 +19,7 @@ from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path
-from spikemesh.run.dataset import DatasetFingerprint
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import DatasetFingerprint, RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.node_thread import NodeThread

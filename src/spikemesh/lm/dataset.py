@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.dataset import DatasetFingerprint
+from spikemesh.run.folder import DatasetFingerprint
 from spikemesh.utils.units import format_bytes
 
 if TYPE_CHECKING:

@@ -25,8 +25,7 @@ from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.config.parsing import check_separate_folders, parse_data_shard
-from spikemesh.run.dataset import DatasetFingerprint
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import DatasetFingerprint, RunFolder
 from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
@@ -210,7 +209,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
     # The statistics of earlier sessions continue if the dataset's path and shard are unchanged.
     assert training.shard is not None
-    previous = session.totals.dataset
+    previous = session.last_dataset
     if previous is not None and (previous.path, previous.data_shard) == (config.data, config.data_shard):
         dataset = previous.resize(len(training.shard))
     else:

@@ -25,8 +25,7 @@ A node's files and state:
     backups, damage: Keep second copies of its small files, and repair damage from them.
     restore: Older merged models that no message can delete.
     config: The node's saved options.
-    dataset: The fingerprint by which a node recognizes its dataset after a restart.
     pause: Decides when training is paused.
     idle: Detects whether other programs are using the CPU.
-    monitor: Events, alerts and statistics of a running node.
+    monitor: The statistics, notices and event log of a running node.
 """

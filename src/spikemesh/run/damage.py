@@ -30,13 +30,20 @@ RESTORED = "It is restored from its other copy"
 def find_damaged_files(folder: RunFolder) -> Iterator[Notice]:
     """Yield an event for each damaged file, without changing anything."""
     for name in FILES_WITH_BACKUPS:
-        yield from _compare_with_backup(folder.path / name)
+        path = folder.path / name
+        backup = read_backup(path)
+        if backup is None and path.is_file():
+            yield describe_damaged_file(get_backup_path(path), RESTORED)
+        elif backup is not None and read_original(path) != backup:
+            yield describe_damaged_file(path, RESTORED)
+
     for path in (folder.progress_path, folder.frozen_path):
         try:
             if path.exists():
                 verify_file(path)
         except InvalidData:
             yield describe_damaged_file(path, "Training writes it again, from the values in your model")
+
     path = folder.path / pause.FILE_NAME
     data = read_original(path)
     try:
@@ -44,15 +51,6 @@ def find_damaged_files(folder: RunFolder) -> Iterator[Notice]:
             msgspec.json.decode(data, type=pause.Pause)
     except (msgspec.DecodeError, UnicodeDecodeError):
         yield describe_damaged_file(path, "Training is no longer paused")
-
-
-def _compare_with_backup(path: Path) -> Iterator[Notice]:
-    backup = read_backup(path)
-    if backup is None:
-        if path.is_file():
-            yield describe_damaged_file(get_backup_path(path), RESTORED)
-    elif read_original(path) != backup:
-        yield describe_damaged_file(path, RESTORED)
 
 
 def restore_files(folder: RunFolder) -> list[Notice]:

@@ -52,10 +52,7 @@ from spikemesh.run.backups import read_backup, read_with_backup, write_with_back
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import NodeConfig, read_node_config, write_node_config
 from spikemesh.run.config.parsing import suggest_run_folder
-from spikemesh.run.dataset import DatasetFingerprint
-from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.run.monitor.status import FILE_NAME as STATUS
-from spikemesh.run.monitor.status import read_statistics, write_statistics
+from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics, read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
 from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
 from spikemesh.swarm.crdt import Genesis, Proof
@@ -73,6 +70,16 @@ INVITE = "invite.key"
 DATASET = "dataset.json"
 PEERS = "peers.json"
 PORT = "port"
+
+
+class DatasetFingerprint(msgspec.Struct, frozen=True):
+    """A compact description of the dataset that a node last trained on. `spikemesh.lm.dataset` checks it."""
+
+    data: str
+    """The dataset's path, as in `NodeConfig.data`."""
+    num_bytes: int
+    prefix_hashes: Mapping[str, tuple[int, str]]
+    """Maps the name of each sampled document to (number of leading bytes that were hashed, their hash)."""
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):
@@ -170,7 +177,7 @@ class RunFolder:
 
     @property
     def status_path(self) -> Path:
-        return self.path / STATUS
+        return self.path / STATUS_NAME
 
     @property
     def has_genesis(self) -> bool:

@@ -1,29 +1,48 @@
-"""`Run`, the handle that `spikemesh.create`, `spikemesh.open` and `spikemesh.join` return."""
+"""`Run`, the handle that `spikemesh.create`, `spikemesh.open` and `spikemesh.join` return.
+
+`commands` and `keys` are imported on first use, because reading a run must work without the `node` extra.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from spikemesh.errors import ModelMismatch, StoreBusy, require_extras
-from spikemesh.run.admin.api import Moderation
+from spikemesh.errors import ModelMismatch, StoreBusy, check_is_list, require_extras
+from spikemesh.run.admin.history import (
+    LogEntry,
+    Members,
+    check_update_prefix,
+    find_key,
+    find_update,
+    read_log,
+    read_members,
+)
+from spikemesh.run.admin.outcome import Outcome
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
+from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
 from spikemesh.utils.units import quote_path
 
 
-class Run(Moderation):
+class Run:
     """A handle to a run's folder on this machine, returned by `create`, `open` and `join`.
 
     A handle from `join` also owns a node that runs in a background thread of this process. Stop that node with
     `leave()`, or use the handle as a context manager. The properties and `statistics()` read the folder, so they can be
     used before, while and after a node runs.
+
+    The methods that moderate the run, such as `ban`, also work whether or not the node is running, in this process or
+    another. They raise `ModerationError`, and change nothing, if the admin key is missing or the change is impossible.
+    Unlike the command line, they never ask for confirmation. Call one with `dry_run` first, and check what it discards
+    and `Outcome.may_be_outdated`. Afterward, check `Outcome.is_delivered`.
 
     Example:
         >>> import spikemesh
@@ -32,10 +51,18 @@ class Run(Moderation):
         ('mine', 0)
     """
 
-    def __init__(self, folder: RunFolder, model: ModelFunctions, node: NodeThread | None = None) -> None:
+    def __init__(
+        self,
+        folder: RunFolder,
+        model: ModelFunctions,
+        node: NodeThread | None = None,
+        *,
+        confirm: Callable[[Outcome], bool] = lambda _: True,
+    ) -> None:
         self._folder = folder
         self._model = model
         self._node = node
+        self._confirm = confirm  # The command line shows the preview of each decision here, and may decline it.
 
     def __repr__(self) -> str:
         return f"Run({str(self.path)!r})"
@@ -149,9 +176,191 @@ class Run(Moderation):
         elif self._folder.is_running:
             raise StoreBusy(f"another process is running the node in {self.path}. Stop it there, such as with Ctrl-C.")
 
+    @property
+    def admin_key_path(self) -> Path:
+        """Where this machine looks for the run's admin key. `SPIKEMESH_ADMIN_KEYS` overrides the folder."""
+        from spikemesh.run.keys import get_admin_key_path
+
+        return get_admin_key_path(self._folder.read_genesis().admin)
+
+    def get_ticket(self, invite: str | bool = True) -> str:
+        """Return a ticket with this node's current address.
+
+        Args:
+            invite: The name of the invite to include. False includes none, so that the holder can only follow the run,
+                or be a guest if it is public. True gives `Run.ticket`.
+
+        Raises:
+            TicketError: If no node is running in this folder and the run has no bucket.
+        """
+        from spikemesh.run.keys import get_current_ticket
+
+        return get_current_ticket(self._folder, invite)
+
+    def members(self) -> Members:
+        """Return who contributes what, and the names of the run's invites."""
+        return read_members(self._folder)
+
+    def log(self, limit: int | None = None, *, measure: bool = False) -> list[LogEntry]:
+        """Return the run's updates, oldest first, including those that were retracted or rolled back.
+
+        Args:
+            limit: Return only this many of the newest updates.
+            measure: Measure how each of them changed the held-out loss, instead of trusting its worker. This takes one
+                evaluation per update, and reaches back as far as this node still has the deltas.
+
+        Raises:
+            DataError: If `measure` is set and the node's dataset cannot be read.
+        """
+        return read_log(self._folder, self._model, limit=limit, measure=measure)
+
+    def invite(self, name: str) -> str:
+        """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.
+
+        Args:
+            name: A name that no other invite of this run has had, such as that of the person who gets the ticket.
+
+        Example:
+            >>> import spikemesh
+            >>> run = spikemesh.open("runs/mine")
+            >>> ticket = run.invite("alice")
+            >>> run.members().active_invites
+            ('default', 'alice')
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.invite(self._folder, self._model, name).ticket or ""
+
+    def add_sealer(self, key: str, *, dry_run: bool = False) -> Outcome:
+        """Let a node seal updates and validate guests, so that the run continues while the admin is offline.
+
+        Args:
+            key: The node's key, which is `Run.statistics().id` on its machine. The first few hex digits suffice for a
+                member that has published an update or has connected to this node.
+            dry_run: Only return what would happen.
+        """
+        _check_is_text(key)
+        return self._moderate(lambda records: AddSealer(find_key(self._folder, records, key)), dry_run=dry_run)
+
+    def remove_sealer(
+        self, key: str, *, restore: str | Path | None = None, force: bool = False, dry_run: bool = False
+    ) -> Outcome:
+        """Remove a sealer for good. It stays a member if its invite is active.
+
+        If this node has found a wrong sum, the run also returns to this node's newest restore point from before it,
+        or to the initial weights if there is none.
+
+        Args:
+            key: The first few hex digits of a sealer's key, from `members`.
+            restore: Return to this restore point instead, as in `rollback`.
+            force: Continue although this node lacks the result of a command that was given on another machine.
+            dry_run: Only return what would happen.
+        """
+        _check_is_text(key)
+
+        def make_action(records: RecordSet) -> Action:
+            return RemoveSealer(find_key(self._folder, records, key))
+
+        return self._moderate(make_action, restore=restore, force=force, dry_run=dry_run)
+
+    def ban(
+        self,
+        key: str | None = None,
+        *,
+        invite: str | None = None,
+        retract: bool = False,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> Outcome:
+        """Ban a key or an invite. Earlier updates stay in the model by default.
+
+        Banning a key also revokes its invite, because the banned person still has the ticket. The other keys that have
+        published under that invite stay members. Banning a sealer also does what `remove_sealer` does.
+
+        Args:
+            key: The first few hex digits of a key from `members`.
+            invite: The name of an invite. All keys that have used it lose their membership.
+            retract: Also remove the earlier updates of the banned keys.
+            force: Continue although this node lacks the result of a command that was given on another machine.
+            dry_run: Only return what would happen.
+        """
+        if key is None and invite is not None:
+            return self._moderate(lambda _: BanInvite(invite, retract), force=force, dry_run=dry_run)
+        if key is None or invite is not None:
+            raise ValueError("expected either a key or the name of an invite")
+        _check_is_text(key)
+
+        def make_action(records: RecordSet) -> Action:
+            return BanKey(find_key(self._folder, records, key), retract)
+
+        return self._moderate(make_action, force=force, dry_run=dry_run)
+
+    def retract(self, updates: Sequence[str], *, force: bool = False, dry_run: bool = False) -> Outcome:
+        """Subtract updates from the model, exactly. Later updates stay, even if they were trained on top of these.
+
+        Args:
+            updates: The ids of the updates, from `log`. The first few hex digits suffice.
+            force: Continue although this node lacks the result of a command that was given on another machine.
+            dry_run: Only return how much work would be lost, and the held-out loss either way.
+        """
+        check_is_list(updates, "update ids")
+        for update in updates if isinstance(updates, Sequence) else [updates]:
+            _check_is_text(update)
+            check_update_prefix(update)
+        if not updates:
+            raise ValueError("expected at least one update id")
+
+        def make_action(records: RecordSet) -> Action:
+            return Retract(tuple(find_update(records, update) for update in updates))
+
+        return self._moderate(make_action, force=force, dry_run=dry_run)
+
+    def rollback(self, update: str | Path, *, force: bool = False, dry_run: bool = False) -> Outcome:
+        """Return the run to its state before an update. Workers continue from there with a fresh optimizer state.
+
+        Args:
+            update: The id of the first update to remove, from `log`. The first few hex digits suffice. Or the path of
+                a restore point, to return to exactly that model even if the deltas since then are gone. A file that a
+                member has sent is validated and copied into the node's `restore-points` folder, also in a dry run.
+            force: Continue although this node lacks the result of a command that was given on another machine.
+            dry_run: Only return how much work would be lost, and the held-out loss either way.
+        """
+        if not isinstance(update, Path):
+            _check_is_text(update)
+        if isinstance(update, Path) or update.endswith(".zip"):
+            return self._moderate(lambda _: None, restore=update, force=force, dry_run=dry_run)
+        check_update_prefix(update)
+        return self._moderate(lambda records: Rollback(find_update(records, update)), force=force, dry_run=dry_run)
+
+    def sync(self) -> Outcome:
+        """Exchange updates with the peers and buckets once. On a sealer, also validate guests and seal."""
+        from spikemesh.run.admin import commands
+
+        return commands.sync(self._folder, self._model)
+
+    def _moderate(
+        self,
+        make_action: Callable[[RecordSet], Action | None],
+        *,
+        restore: str | Path | None = None,
+        force: bool = False,
+        dry_run: bool,
+    ) -> Outcome:
+        from spikemesh.run.admin import commands
+
+        def confirm(preview: Outcome) -> bool:
+            return self._confirm(preview) and not dry_run
+
+        return commands.moderate(self._folder, self._model, make_action, confirm, restore=restore, force=force)
+
     def __enter__(self) -> Run:
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._node is not None:
             self.leave()
+
+
+def _check_is_text(value: object) -> None:
+    if not isinstance(value, str):
+        raise ValueError(f"expected hex digits, such as `LogEntry.id` or `Member.key`, got a {type(value).__name__}")

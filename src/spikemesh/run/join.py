@@ -9,7 +9,6 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -25,9 +24,8 @@ from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
-from spikemesh.run.session import NodeSession
+from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
-from spikemesh.run.training import Worker
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer
@@ -182,8 +180,8 @@ async def run_node(
         state_bytes = None if training is None else training.state_bytes
         check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)
 
-    lifetime = _Lifetime()
-    while True:
+    was_sealer = False
+    while True:  # The node starts again with a new key if it finds that its folder was copied.
         async with open_node(
             plan.folder,
             plan.config,
@@ -199,9 +197,10 @@ async def run_node(
                 text = "only its own script can train this run's model, so this node only stores and forwards updates"
                 hint = "To train, pass the ticket or folder to `spikemesh.attach` in the run's training script."
                 session.node.events.emit(Notice.warning(Code.NEEDS_TRAINING_SCRIPT, text, hint=hint))
-            await until(_run_tasks(session, contact, training, lifetime))
+            needs_new_key = asyncio.Event()
+            await until(_run_tasks(session, contact, training, needs_new_key, was_sealer=was_sealer))
             await _upload_last_updates(session.node)
-            if not lifetime.needs_new_key:
+            if not needs_new_key.is_set():
                 session.report_stop()
                 return
         old_key_path, _ = renew_identity(plan.folder)
@@ -211,7 +210,7 @@ async def run_node(
             f"with a new key. All updates still count, and the old key is saved as {old_key_file}"
         )
         session.node.events.emit(Notice.warning(Code.IDENTITY_RENEWED, text, old_key_file=old_key_file))
-        lifetime = _Lifetime(was_sealer=session.node.role == "sealer")
+        was_sealer = session.node.role == "sealer"
         contact = None
 
 
@@ -225,14 +224,6 @@ async def _upload_last_updates(node: Node) -> None:
         node.events.emit(Notice.warning(Code.LAST_UPLOAD_FAILED, text, hint="Start the node again to upload them."))
 
 
-@dataclass
-class _Lifetime:
-    """What carries over when the node restarts with a new key, because its folder was copied."""
-
-    was_sealer: bool = False
-    needs_new_key: bool = False
-
-
 class _TimeLimit(Exception):
     """Raised to cancel the node's tasks when the `--for` duration has passed."""
 
@@ -241,12 +232,6 @@ async def _enforce_time_limit(session: NodeSession) -> None:
     if (remaining_s := session.exit_in_s) is not None:
         await session.node.clock.sleep(remaining_s)
         raise _TimeLimit
-
-
-async def _record(session: NodeSession, worker: Worker | None) -> None:
-    tensorboard = decode_path(session.config.tensorboard) if session.config.tensorboard else None
-    get_statistics = partial(session.statistics, worker)
-    await Recorder(session.folder.path, session.node, session.model, get_statistics, tensorboard).run()
 
 
 async def _train(session: NodeSession, worker: Worker) -> None:
@@ -261,8 +246,19 @@ async def _train(session: NodeSession, worker: Worker) -> None:
 
 
 async def _run_tasks(
-    session: NodeSession, contact: Contact | None, training: Training | None, lifetime: _Lifetime
+    session: NodeSession,
+    contact: Contact | None,
+    training: Training | None,
+    needs_new_key: asyncio.Event,
+    *,
+    was_sealer: bool,
 ) -> None:
+    """Run all tasks of an open node until they are canceled or the time limit has passed.
+
+    Args:
+        needs_new_key: Is set if the tasks have ended because another node uses the same key.
+        was_sealer: Whether the node was a sealer until it took a new key. With the admin key, it becomes one again.
+    """
     node = session.node
     try:
         async with asyncio.TaskGroup() as group:
@@ -277,7 +273,7 @@ async def _run_tasks(
                 node.events.emit(Notice.info(Code.NO_PEERS_REACHABLE, text))
             group.create_task(serve_commands(node, session.folder))
             await session.wait_for_repair()
-            if lifetime.was_sealer and node.admin is not None:
+            if was_sealer and node.admin is not None:
                 await node.admin.apply(AddSealer(node.id))
             session.write_status(None)
             worker = None
@@ -289,7 +285,7 @@ async def _run_tasks(
             elif training is not None:
                 worker = await training.make_worker(session)
             group.create_task(session.write_status_forever(worker))
-            group.create_task(_record(session, worker))
+            group.create_task(Recorder(session, worker).run())
             if worker is not None:
                 await _train(session, worker)
             await asyncio.Event().wait()  # Keep serving peers until canceled.
@@ -298,4 +294,4 @@ async def _run_tasks(
         text = f"reached the time limit of {duration}; stopping"
         node.events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, text, duration=duration))
     except* DuplicateKey:
-        lifetime.needs_new_key = True
+        needs_new_key.set()

@@ -90,22 +90,19 @@ def read_merged_weights(source: Path) -> MergedWeights:
     """
     folder = get_run_folder(source)
     genesis = RunFolder.open_existing(folder).read_genesis()
-    if is_restore_point(source):
-        return _read_restore_point(source, genesis)
-    return _read_consistently(folder, genesis, partial(_compute_weights, folder, genesis))
+    if not is_restore_point(source):
+        return _read_consistently(folder, genesis, partial(_compute_weights, folder, genesis))
 
-
-def _read_restore_point(path: Path, genesis: Genesis) -> MergedWeights:
-    """This does not open the node's database, which may be why the restore point is needed."""
-    with open_sum(path, genesis) as total:
-        theta = _materialize(get_run_folder(path), genesis, total)
+    # Do not open the node's database, whose damage may be why the restore point is needed.
+    with open_sum(source, genesis) as total:
+        theta = _materialize(folder, genesis, total)
     try:
-        records = read_point_records(path, genesis)
+        records = read_point_records(source, genesis)
     except (ModerationError, StoreCorrupt):
         records = RecordSet.initial(genesis, compute_run_id(genesis))
-    with open_point(path) as archive:
+    with open_point(source) as archive:
         num_updates = read_summary(archive).num_updates
-    buffers = read_point_buffers(path, genesis)
+    buffers = read_point_buffers(source, genesis)
     return MergedWeights(genesis, theta, compute_model_digest(total.digest, buffers), records, num_updates, buffers)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from dataclasses import dataclass
+from typing import Protocol
 
 import msgspec
 from blake3 import blake3
@@ -15,17 +16,32 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.announcer import Announcer
-from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.sealing import SealingMonitor
-from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
-from spikemesh.run.training import Worker
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.repair import make_damage_error
 
 STATUS_PERIOD_S = 0.5
+
+
+class Worker(Protocol):
+    """The part of a node that trains, which `spikemesh.diloco` implements. Its methods run in the node's event loop."""
+
+    async def run(self) -> None:
+        """Train until the run is complete. If canceled, save the training state first."""
+
+    async def wait_for_rollback(self) -> None:
+        """After `run`, wait until there is something to train again."""
+
+    def statistics(self) -> WorkerStatistics: ...
+
+    @property
+    def dataset(self) -> DatasetStatistics | None:
+        """How much of its dataset the worker has seen, or None if it does not know its dataset."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,8 +53,8 @@ class NodeSession:
     model: ModelFunctions
     node: Node
     initial_weights: Tensors
-    totals: LifetimeTotals
-    """Counters, such as bytes sent, that carry over from the node's earlier starts."""
+    last_stats: NodeStatistics | None
+    """The statistics from when the node last stopped, or None at its first start."""
     relay: RelayMonitor
     sealing: SealingMonitor
     restore_keeper: RestoreKeeper
@@ -47,7 +63,9 @@ class NodeSession:
 
     def statistics(self, worker: Worker | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
-            collect_statistics(self.node, self.totals, worker),
+            collect_statistics(self.node, self.last_stats),
+            worker=None if worker is None else worker.statistics(),
+            dataset=(worker and worker.dataset) or self.last_dataset,
             loss_unit=self.model.loss_unit,
             can_generate=self.model.sample is not None,
             sealing=self.sealing.statistics(),
@@ -59,6 +77,11 @@ class NodeSession:
             restore_point_numbers=tuple(point.number for point in list_points(self.folder.path)),
             damaged_restore_points=self.restore_keeper.damaged_numbers,
         )
+
+    @property
+    def last_dataset(self) -> DatasetStatistics | None:
+        """How much of its dataset the node had seen when it last stopped."""
+        return None if self.last_stats is None else self.last_stats.dataset
 
     @property
     def exit_in_s(self) -> float | None:
@@ -90,7 +113,8 @@ class NodeSession:
 
         `worker` is the part of the node that trains, or None if the node does not train.
         """
-        announcer = Announcer(self.folder.path, self.totals.role, uses_eval_data=self.model.make_evaluator is not None)
+        last_role = None if self.last_stats is None else self.last_stats.role
+        announcer = Announcer(self.folder.path, last_role, uses_eval_data=self.model.make_evaluator is not None)
         try:
             while True:
                 for event in announcer.poll(self.write_status(worker)):

@@ -28,8 +28,7 @@ from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.run.monitor.collect import LifetimeTotals
-from spikemesh.run.monitor.event_log import EventLog
+from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.relay import RelayMonitor, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -116,7 +115,7 @@ async def open_node(
     with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
         clock = SystemClock()
         deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
-        events = EventBus(clock, EventLog(folder.path), *listeners)
+        events = EventBus(clock, partial(log_event, folder.path), *listeners)
         _report_start(folder, config, contact, last_stats, events)
         _repair_folder(folder, store, events)
         if contact is not None and contact.invite is not None:
@@ -164,7 +163,7 @@ async def open_node(
                 model=model,
                 node=node,
                 initial_weights=initial_weights,
-                totals=LifetimeTotals.from_statistics(last_stats),
+                last_stats=last_stats,
                 relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
                 sealing=SealingMonitor(node),
                 restore_keeper=RestoreKeeper(folder.path, node.context, round(config.restore_gb * 1e9), last_stats),
@@ -174,7 +173,7 @@ async def open_node(
             try:
                 yield session
             finally:
-                _replace_old_status(session, last_stats)
+                _replace_old_status(session)
 
 
 @contextlib.asynccontextmanager
@@ -287,8 +286,9 @@ def _choose_relays(
     return relays
 
 
-def _replace_old_status(session: NodeSession, last_stats: NodeStatistics | None) -> None:
+def _replace_old_status(session: NodeSession) -> None:
     """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
+    last_stats = session.last_stats
     with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
         if session.folder.read_statistics() != last_stats:
             return
@@ -325,21 +325,16 @@ def _make_validation(
             return load()(weights)
 
         evaluator = evaluate
-        if trial is not None:
-            _try_evaluator(evaluator, trial)
+        try:
+            if trial is not None:
+                evaluate(trial[:])
+        except DataError as error:
+            problem = "this run is public, so this node needs text on which to validate guests' updates"
+            hint = join_sentences(error.hint, "Pass such text (--eval-data).")
+            raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
     if evaluator is None:
         return None
     return Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
-
-
-def _try_evaluator(evaluate: Evaluator, weights: Vector) -> None:
-    try:
-        evaluate(weights[:])
-    except DataError as error:
-        raise DataError(
-            f"this run is public, so this node needs text on which to validate guests' updates, but {error.problem}",
-            hint=join_sentences(error.hint, "Pass such text (--eval-data)."),
-        ) from error
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

@@ -14,6 +14,7 @@ import pytest
 
 import spikemesh
 from spikemesh.errors import ModerationError
+from spikemesh.notices import Code
 from spikemesh.run.admin.execution import STALE_S, Command
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt.moderation import AddInvite
@@ -115,7 +116,7 @@ def test_command_leaves_a_stopped_node_looking_as_it_did(folder: RunFolder, name
     with contextlib.suppress(ModerationError):
         node.invite(name)
     shown = StateReader(folder.path).read()["node"]
-    assert shown.health.summary.startswith("This node was stopped") and shown.round == worker.round
+    assert shown.health.code == Code.STOPPED and shown.round == worker.round
 
 
 def test_command_works_inside_an_event_loop(folder: RunFolder) -> None:

@@ -104,7 +104,7 @@ def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
         is_reachable = False
         is_cut_off = False
 
-        async def wait_for_relay(*, timeout_s: float) -> bool:
+        async def wait_for_relay(timeout_s: float) -> bool:
             return is_reachable
 
         events = EventBus(clock, lambda event: emitted.append(event.code))

@@ -6,13 +6,12 @@ import json
 from pathlib import Path
 
 from spikemesh.notices import Code, Notice
-from spikemesh.run.monitor.event_log import EventLog, encode_event
+from spikemesh.run.monitor.event_log import encode_event, log_event
 
 
 def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:
-    listener = EventLog(tmp_path, max_bytes=2000)
     for number in range(200):
-        listener(Notice.warning(Code.PEER_DIVERGED, "diverged", peer=str(number)))
+        log_event(tmp_path, Notice.warning(Code.PEER_DIVERGED, "diverged", peer=str(number)), max_bytes=2000)
     sizes = [path.stat().st_size for path in sorted(tmp_path.iterdir())]
     assert len(sizes) == 2 and max(sizes) < 2200
     lines = (tmp_path / "events.jsonl").read_text().splitlines()
@@ -23,9 +22,9 @@ def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:
 
 
 def test_event_log_ignores_write_errors(tmp_path: Path) -> None:
-    EventLog(tmp_path / "gone")(Notice.info(Code.PEER_LOST, "lost"))
+    log_event(tmp_path / "gone", Notice.info(Code.PEER_LOST, "lost"))
     (tmp_path / "events.jsonl").mkdir()
-    EventLog(tmp_path)(Notice.info(Code.PEER_LOST, "lost"))
+    log_event(tmp_path, Notice.info(Code.PEER_LOST, "lost"))
 
 
 def test_line_has_the_code_the_level_and_the_fields() -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor import health, sealing
 from spikemesh.run.monitor.announcer import Announcer
-from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
@@ -46,7 +46,7 @@ class Watcher:
         self._alerts = Announcer(Path("/nonexistent"))
 
     def poll(self) -> NodeStatistics:
-        stats = collect_statistics(self.node, LifetimeTotals(), None)
+        stats = collect_statistics(self.node)
         stats = replace(stats, sealing=self.monitor.statistics())
         self.events += self._alerts.poll(stats)
         return stats

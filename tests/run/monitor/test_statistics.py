@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from spikemesh.lm.data import sample_batch
-from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.statistics import MAX_LOSSES, DatasetStatistics, LossPoint
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from tests.support.sim.fixtures import make_update
@@ -25,7 +25,7 @@ def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
         assert node.admin is not None
         await node.admin.apply(Retract((own, other)))
         await node.admin.apply(Rollback(last))
-        stats = collect_statistics(node, LifetimeTotals(), None)
+        stats = collect_statistics(node)
         assert stats.retracted_updates == (own.hex(),)
         assert (stats.role, stats.reset_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
 
@@ -39,7 +39,7 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
         await remote.publish(*make_update(2, 1))
         await world.wait_until_equal(local, remote)
         await world.clock.sleep(10.0)
-        (peer,) = collect_statistics(local, LifetimeTotals(), None).peers
+        (peer,) = collect_statistics(local).peers
         assert (peer.id, peer.is_reachable, peer.num_records_behind) == (
             remote.id.hex(),
             True,
@@ -49,7 +49,7 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
         for number in range(1, 4):
             await local.publish(*make_update(1, number))
         await world.clock.sleep(3600.0)
-        stats = collect_statistics(local, LifetimeTotals(), None)
+        stats = collect_statistics(local)
         (peer,) = stats.peers
         assert (peer.is_reachable, peer.num_records_behind) == (False, 3) and peer.since_last_seen_s > 3600.0
         assert [(signer.id, signer.num_updates) for signer in stats.workers] == [

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.run.monitor.collect import LifetimeTotals, collect_statistics
+from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.swarm.codec import compute_run_id, pages
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.ledger import ledger
@@ -122,7 +122,8 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         end_step("follow")
         await mesh.clock.sleep(60.0)
         end_step("sync")
-        collect_statistics(member, LifetimeTotals(), worker)
+        collect_statistics(member)
+        worker.statistics()
         end_step("statistics")
 
     run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)

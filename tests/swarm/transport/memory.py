@@ -71,7 +71,7 @@ class MemoryTransport:
     def address(self) -> PeerAddress:
         return self._address
 
-    async def wait_for_relay(self, *, timeout_s: float) -> bool:
+    async def wait_for_relay(self, timeout_s: float) -> bool:
         return False
 
     async def start(self, handler: Handler) -> None:

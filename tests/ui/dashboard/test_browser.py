@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
-from spikemesh.run.monitor.status import write_statistics
+from spikemesh.run.monitor.statistics import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock

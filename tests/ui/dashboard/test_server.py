@@ -16,7 +16,7 @@ from tensorboard.backend.event_processing.event_file_loader import EventFileLoad
 import spikemesh
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter, read_metrics_log
-from spikemesh.run.monitor.status import write_statistics
+from spikemesh.run.monitor.statistics import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import nats_to_bits

@@ -38,7 +38,6 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         stored_bytes=1,
         peak_rss_bytes=7 * 10**8,
         num_starts=1,
-        started_from_snapshot=False,
         worker=WorkerStatistics(
             state="done" if progress >= 1 else "training",
             round=int(24 * progress),

@@ -1,11 +1,11 @@
 """Inspect and moderate a run from a node's folder, whether or not the node is running.
 
-    api: The methods that `spikemesh.Run` offers for this.
-    history: Lists a run's updates and members, and measures what updates did to the held-out loss.
-    commands: Invites, names sealers, bans, retracts, rolls back and syncs.
-    preview: Works out what a command would do, before it is signed.
-    outcome: Describes what it did.
-    execution: Carries out a command inside a node, and passes commands to a node in another process.
+A command such as `Run.ban` passes through these modules:
 
-docs/design/membership.md specifies the rules.
+    commands: Syncs, shows a preview, and then has the node sign the decision. It starts the node if necessary.
+    preview: Works out what the decision would do.
+    execution: Carries out the command inside the node, which may run in another process.
+    outcome: The description of what a command did or would do.
+
+`history` lists a run's updates and members. docs/design/membership.md specifies the rules.
 """

@@ -1,4 +1,4 @@
-"""The admin's commands: invite, name sealers, ban, retract, roll back and sync. The methods of `Run` document them.
+"""The steps of the admin's commands. The methods of `Run` call these functions, and document the commands.
 
 A command syncs, signs one decision, and reports whether another node or a bucket has it. It runs inside the node if
 that is running, and otherwise starts the node for a moment, without training. That node validates guests
@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import check_is_list, first_expected_error, require_extras
+from spikemesh.errors import first_expected_error, require_extras
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.execution import Command, Reply, execute, send_command
-from spikemesh.run.admin.history import check_update_prefix, find_key, find_update
 from spikemesh.run.admin.outcome import Outcome
 from spikemesh.run.admin.preview import add_context, make_preview, undo_wrong_sum
 from spikemesh.run.config.parsing import check_invite_name
@@ -33,16 +32,7 @@ from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,
-    AddSealer,
-    BanInvite,
-    BanKey,
-    RemoveSealer,
-    Retract,
-    Rollback,
 )
-
-Confirm = Callable[[Outcome], bool]
-"""Receives the preview of a command, and returns whether to carry the command out."""
 
 
 def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
@@ -53,71 +43,6 @@ def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     return replace(add_context(reply.outcome, command, reply), ticket=make_ticket(folder, reply.peers, key))
 
 
-def add_sealer(folder: RunFolder, model: ModelFunctions, key: str, confirm: Confirm) -> Outcome:
-    """Name the node whose key starts with these hex digits as a sealer."""
-    _check_ids([key])
-    return _moderate(folder, model, lambda records: AddSealer(find_key(folder, records, key)), confirm)
-
-
-def remove_sealer(
-    folder: RunFolder, model: ModelFunctions, key: str, confirm: Confirm, *, restore: str | Path | None, force: bool
-) -> Outcome:
-    """Remove a sealer and, with `restore`, return to that restore point in the same reset."""
-    _check_ids([key])
-
-    def make_action(records: RecordSet) -> Action:
-        return RemoveSealer(find_key(folder, records, key))
-
-    return _moderate(folder, model, make_action, confirm, restore=restore, force=force)
-
-
-def ban(
-    folder: RunFolder,
-    model: ModelFunctions,
-    key: str | None,
-    invite: str | None,
-    *,
-    retract: bool,
-    confirm: Confirm,
-    force: bool,
-) -> Outcome:
-    """Ban a key or an invite."""
-    if key is not None and invite is None:
-        _check_ids([key])
-        return _moderate(
-            folder, model, lambda records: BanKey(find_key(folder, records, key), retract), confirm, force=force
-        )
-    if invite is not None and key is None:
-        return _moderate(folder, model, lambda _: BanInvite(invite, retract), confirm, force=force)
-    raise ValueError("expected either a key or the name of an invite")
-
-
-def retract(
-    folder: RunFolder, model: ModelFunctions, updates: Sequence[str], confirm: Confirm, *, force: bool
-) -> Outcome:
-    """Remove the updates whose ids start with these hex digits."""
-    _check_ids(updates)
-    if not updates:
-        raise ValueError("expected at least one update id")
-    for update in updates:
-        check_update_prefix(update)
-
-    def make_action(records: RecordSet) -> Action:
-        return Retract(tuple(find_update(records, text) for text in updates))
-
-    return _moderate(folder, model, make_action, confirm, force=force)
-
-
-def rollback(folder: RunFolder, model: ModelFunctions, update: str | Path, confirm: Confirm, *, force: bool) -> Outcome:
-    """Return to the state before the update whose id starts with these hex digits, or to a restore point."""
-    if not isinstance(update, Path):
-        _check_ids([update])
-    if isinstance(update, Path) or update.endswith(".zip"):
-        return _moderate(folder, model, lambda _: None, confirm, restore=update, force=force)
-    check_update_prefix(update)
-    return _moderate(folder, model, lambda records: Rollback(find_update(records, update)), confirm, force=force)
-
-
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
     """Sync once. On a sealer, also validate guests' updates and seal."""
     command = Command(should_seal=True)
@@ -125,25 +50,23 @@ def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
     return add_context(reply.outcome, command, reply)
 
 
-def _check_ids(values: object) -> None:
-    check_is_list(values, "update ids")
-    for value in values if isinstance(values, Sequence) else [values]:
-        if not isinstance(value, str):
-            raise ValueError(
-                f"expected hex digits, such as `LogEntry.id` or `Member.key`, got a {type(value).__name__}"
-            )
-
-
-def _moderate(
+def moderate(
     folder: RunFolder,
     model: ModelFunctions,
     make_action: Callable[[RecordSet], Action | None],
-    confirm: Confirm,
+    confirm: Callable[[Outcome], bool],
     *,
-    restore: str | Path | None = None,
-    force: bool = False,
+    restore: str | Path | None,
+    force: bool,
 ) -> Outcome:
-    """Sync, preview the decision, and sign it if `confirm` agrees."""
+    """Sync, preview a decision, and sign it if `confirm` agrees.
+
+    Args:
+        make_action: Returns what to decide, given the records after the sync. None only returns to `restore`.
+        confirm: Receives the preview, and returns whether to sign. If not, the preview is returned.
+        restore: A restore point to return to, as part of the same decision.
+        force: See `Command`.
+    """
     require_admin_key(folder.read_genesis())
     synced = _send(folder, model, Command(precedes_decision=True))
     # A member's point may need older pages of the history, which the node has only after the sync.
@@ -169,6 +92,7 @@ def _moderate(
 
 
 def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
+    """Have the node execute `command`. If it is not running, start it in this process for just that long."""
     require_extras("node")
     if (reply := send_command(folder, command)) is not None:
         return reply

@@ -106,9 +106,18 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     """
     if (command.is_decision or command.precedes_decision) and node.admin is None:
         raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
-    await _catch_up(node, command)
+
+    # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S):
+            await _greet_reported_sealers(node)
+            await _sync(node)
+            if command.should_seal:
+                await _validate_submissions(node)
     refuse_if_damaged(node.ledger)
-    reached_sealers = tuple(key for key in node.ledger.roster.sealers if _is_reachable(node, key))
+
+    sealers = [node.peers.get(key) for key in node.ledger.roster.sealers]
+    reached_sealers = tuple(peer.address.id for peer in sealers if peer is not None and peer.is_reachable)
     sum_check = node.ledger.sum_check
     outcome = await _sign_and_deliver(node, folder, command)
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
@@ -118,16 +127,6 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
         reached_sealers=reached_sealers,
         sum_check=sum_check,
     )
-
-
-async def _catch_up(node: Node, command: Command) -> None:
-    # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S):
-            await _greet_reported_sealers(node)
-            await _sync(node)
-            if command.should_seal:
-                await _validate_submissions(node)
 
 
 async def _greet_reported_sealers(node: Node) -> None:
@@ -141,11 +140,6 @@ async def _greet_reported_sealers(node: Node) -> None:
         if address != peer.own_address:
             addresses.append(address)
     await asyncio.gather(*(node.gossip.greet(address, PATIENT_GRACE_S) for address in addresses))
-
-
-def _is_reachable(node: Node, key: bytes) -> bool:
-    peer = node.peers.get(key)
-    return peer is not None and peer.is_reachable
 
 
 async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> Outcome:

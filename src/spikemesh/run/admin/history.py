@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 import math
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
 import numpy as np
 
-from spikemesh.errors import BlobMissing, DataError, InvalidData, ModelMismatch, ModerationError
+from spikemesh.errors import BlobMissing, ModelMismatch, ModerationError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import (
     MergedWeights,
-    read_initial_tensors,
     read_merged_weights,
     read_records,
     read_stored_delta,
 )
-from spikemesh.run.model_functions import Evaluator, ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Record, RecordSet, Roster, Update
+from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, Roster, Update
 from spikemesh.swarm.crdt.tallies import RemovalReason
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
@@ -169,28 +165,34 @@ def read_log(
         raise ValueError(f"limit must be at least 1, or None for all updates, got {limit}")
     merged = read_merged_weights(folder.path) if measure else None
     records = read_records(folder.path) if merged is None else merged.records
-    listed = _list_newest(records, limit or len(records))
-    entries = {record.id: _describe_update(records.roster, record, removal) for record, removal in listed}
-    if merged is not None:
-        if model.make_evaluator is None:
-            raise ModelMismatch("only your own code can measure the loss of this run's model.")
-        evaluate = model.make_evaluator(merged.genesis, folder.read_config())
-        newest_first = [record for record, removal in reversed(listed) if removal is None]
-        progress.begin("measuring the held-out loss", len(newest_first), "updates")
-        for record, before, after in _measure_backward(folder, merged, newest_first, evaluate):
-            entries[record.id] = msgspec.structs.replace(
-                entries[record.id], loss_change_nats=after - before, loss_source="this node", loss_nats=after
-            )
-            progress.advance(1)
-    return [*entries.values()]
-
-
-def _list_newest(records: RecordSet, limit: int) -> list[tuple[Record, RemovalReason | None]]:
-    """Return the last `limit` updates in log order, each with the reason for its removal, if any."""
-    entries = records.manifest.iter_entries(max(0, len(records) - limit))
-    listed = [(entry.record, entry.removal) for entry in entries]
+    limit = limit or len(records)
+    sealed = records.manifest.iter_entries(max(0, len(records) - limit))
+    listed = [(entry.record, entry.removal) for entry in sealed]
     listed += [(record, None) for record in records.unsealed.values()]
-    return listed[-limit:]
+    listed = listed[-limit:]
+    entries = {record.id: _describe_update(records.roster, record, removal) for record, removal in listed}
+    if merged is None:
+        return [*entries.values()]
+
+    # Undo the updates one by one, newest first, and evaluate the model after each.
+    if model.make_evaluator is None:
+        raise ModelMismatch("only your own code can measure the loss of this run's model.")
+    evaluate = model.make_evaluator(merged.genesis, folder.read_config())
+    newest_first = [record for record, removal in reversed(listed) if removal is None]
+    progress.begin("measuring the held-out loss", len(newest_first), "updates")
+    loss_with = to_finite(evaluate(merged.theta))
+    for record in newest_first:
+        try:
+            subtract_update_(folder, merged, record.body)
+        except BlobMissing:  # The node has deleted this delta, so older updates cannot be measured either.
+            break
+        loss_without = to_finite(evaluate(merged.theta))
+        entries[record.id] = msgspec.structs.replace(
+            entries[record.id], loss_change_nats=loss_with - loss_without, loss_source="this node", loss_nats=loss_with
+        )
+        loss_with = loss_without
+        progress.advance(1)
+    return [*entries.values()]
 
 
 def _describe_update(roster: Roster, record: Record, removal: RemovalReason | None) -> LogEntry:
@@ -217,78 +219,14 @@ def _get_invite_name(roster: Roster, body: Update) -> str:
     return "" if invite is None else invite.name
 
 
-def _measure_backward(
-    folder: RunFolder, merged: MergedWeights, records: Iterable[Record], evaluate: Evaluator
-) -> Iterator[tuple[Record, float, float]]:
-    """Undo `records` one by one, and yield each with the loss before and after it. Stop at a deleted delta."""
-    after = _to_finite(evaluate(merged.theta))
-    for record in records:
-        try:
-            _subtract_(folder, merged, record.body)
-        except BlobMissing:
-            return
-        before = _to_finite(evaluate(merged.theta))
-        yield record, before, after
-        after = before
-
-
-def measure_removal(
-    folder: RunFolder, model: ModelFunctions, merged: MergedWeights, bodies: Iterable[Update]
-) -> tuple[float, float] | tuple[None, None]:
-    """Return the held-out loss with and without these updates, or None twice without an evaluator.
-
-    This overwrites `merged.theta`.
-
-    Raises:
-        BlobMissing: If the node no longer has one of the deltas.
-    """
-    evaluate = _find_evaluator(folder, model, merged.genesis)
-    if evaluate is None:
-        return None, None
-    with_updates = _to_finite(evaluate(merged.theta))
-    for body in bodies:
-        _subtract_(folder, merged, body)
-    return with_updates, _to_finite(evaluate(merged.theta))
-
-
-def measure_restore(
-    folder: RunFolder, model: ModelFunctions, point: Path | None
-) -> tuple[float, float] | tuple[None, None]:
-    """Return the held-out loss of the current model and of a restore point, or None twice without an evaluator.
-
-    A `point` of None stands for the initial weights.
-    """
-    genesis = folder.read_genesis()
-    evaluate = _find_evaluator(folder, model, genesis)
-    if evaluate is None:
-        return None, None
-    current = evaluate(read_merged_weights(folder.path).theta)
-    if point is None:
-        theta = read_initial_tensors(folder.path, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
-    else:
-        theta = read_merged_weights(point).theta
-    return _to_finite(current), _to_finite(evaluate(theta))
-
-
-def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) -> Evaluator | None:
-    make_evaluator = model.for_run(genesis).make_evaluator
-    if make_evaluator is None:
-        return None
-    try:
-        return make_evaluator(genesis, folder.read_config())
-    except (DataError, InvalidData) as error:
-        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
-        return None
-
-
-def _subtract_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:
+def subtract_update_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:
     """Subtract an update in float32. That is exact enough for a loss, and needs no second copy of the model."""
     delta = read_stored_delta(folder.path, body.delta_hash, merged.genesis).unpack()
     values = delta.dequantize(merged.genesis.fixed_point_exponent)
     merged.theta[delta.indices] -= values * np.float32(body.weight / WEIGHT_ONE)
 
 
-def _to_finite(loss: float) -> float:
+def to_finite(loss: float) -> float:
     """Replace the loss of a model that overflows, so that differences and JSON stay meaningful."""
     return loss if math.isfinite(loss) else float(np.finfo(np.float32).max)
 

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt, TicketError
+from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.admin.execution import Command, Reply
-from spikemesh.run.admin.history import measure_removal, measure_restore
+from spikemesh.run.admin.history import subtract_update_, to_finite
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
+from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.restore.file import read_point_records, verify_point
 from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
 from spikemesh.run.restore.validation import validate_point
-from spikemesh.swarm.crdt import Rank, RecordSet
+from spikemesh.swarm.crdt import Genesis, Rank, RecordSet
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
 from spikemesh.swarm.ledger.pins import WrongSum
 from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 
 
 def undo_wrong_sum(folder: RunFolder, records: RecordSet, command: Command, wrong: WrongSum) -> Command:
@@ -66,15 +69,20 @@ def make_preview(
     Raises:
         ModerationError: If the node would refuse the command.
     """
-    earlier = _read_earlier(folder, command)
+    genesis = folder.read_genesis()
+    point = None if command.restore_point is None else folder.path / FOLDER_NAME / command.restore_point
+    earlier = None  # The records that the command returns to, if it does.
+    if command.to_initial_weights:
+        earlier = RecordSet.initial(genesis, folder.read_run_id())
+    elif point is not None:
+        earlier = validate_point(point, genesis, folder.path)
+
     draft = make_draft(records, command.action, earlier)
     if draft.decision.body.reset is not None:
         check_reset(records, synced.sum_check, earlier, force=command.force)
     preview = compare(records, draft.records)
     if earlier is not None:
-        path = None if command.restore_point is None else folder.path / FOLDER_NAME / command.restore_point
-        loss_before, loss_after = measure_restore(folder, model, path)
-        preview = replace(preview, loss_before_nats=loss_before, loss_after_nats=loss_after)
+        preview = _add_restore_losses(preview, folder, model, point)
     elif command.action is not None and preview.removed_updates:
         preview = _preview_removal(folder, model, command.action)
     return add_context(preview, command, synced)
@@ -96,24 +104,47 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     )
 
 
-def _read_earlier(folder: RunFolder, command: Command) -> RecordSet | None:
-    genesis = folder.read_genesis()
-    if command.to_initial_weights:
-        return RecordSet.initial(genesis, folder.read_run_id())
-    if command.restore_point is None:
-        return None
-    path = folder.path / FOLDER_NAME / command.restore_point
-    return validate_point(path, genesis, folder.path)
-
-
 def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -> Outcome:
+    """Describe an action that subtracts updates, with the held-out loss before and after it."""
     merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
     after = decide(merged.records, action).records
-    bodies = [record.body for record in merged.records.iter_gained(after)]
-    if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in bodies):
+    removed = [record.body for record in merged.records.iter_gained(after)]
+    if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in removed):
         raise make_beyond_archive_error()
+    preview = compare(merged.records, after)
+    evaluate = _find_evaluator(folder, model, merged.genesis)
+    if evaluate is None:
+        return preview
+
+    loss_before = to_finite(evaluate(merged.theta))
     try:
-        loss_before, loss_after = measure_removal(folder, model, merged, bodies)
+        for body in removed:
+            subtract_update_(folder, merged, body)
     except BlobMissing as error:
         raise make_beyond_archive_error() from error
-    return replace(compare(merged.records, after), loss_before_nats=loss_before, loss_after_nats=loss_after)
+    return replace(preview, loss_before_nats=loss_before, loss_after_nats=to_finite(evaluate(merged.theta)))
+
+
+def _add_restore_losses(preview: Outcome, folder: RunFolder, model: ModelFunctions, point: Path | None) -> Outcome:
+    """Add the held-out loss of the current model and of a restore point. None stands for the initial weights."""
+    genesis = folder.read_genesis()
+    evaluate = _find_evaluator(folder, model, genesis)
+    if evaluate is None:
+        return preview
+    loss_before = to_finite(evaluate(read_merged_weights(folder.path).theta))
+    if point is None:
+        theta = read_initial_tensors(folder.path, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
+    else:
+        theta = read_merged_weights(point).theta
+    return replace(preview, loss_before_nats=loss_before, loss_after_nats=to_finite(evaluate(theta)))
+
+
+def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) -> Evaluator | None:
+    make_evaluator = model.for_run(genesis).make_evaluator
+    if make_evaluator is None:
+        return None
+    try:
+        return make_evaluator(genesis, folder.read_config())
+    except (DataError, InvalidData) as error:
+        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
+        return None

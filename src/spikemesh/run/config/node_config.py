@@ -232,20 +232,14 @@ def read_node_config(folder: Path) -> NodeConfig:
             return NodeConfig()
         data = path.read_bytes()
     try:
-        return _parse_config(data)
-    except ValueError as error:
-        raise StoreError(f"{path} is invalid: {error}", hint="Correct that line or comment it out with #.") from error
-
-
-def _parse_config(data: bytes) -> NodeConfig:
-    try:
         options = tomllib.loads(data.decode(errors="replace"))
-    except RecursionError as error:
-        raise ValueError("it is nested too deeply") from error
-    version = options.pop("version", VERSION)
-    if version != VERSION:
-        raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
-    return NodeConfig().with_options(options)
+        version = options.pop("version", VERSION)
+        if version != VERSION:
+            raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
+        return NodeConfig().with_options(options)
+    except (ValueError, RecursionError) as error:
+        problem = "it is nested too deeply" if isinstance(error, RecursionError) else error
+        raise StoreError(f"{path} is invalid: {problem}", hint="Correct that line or comment it out with #.") from error
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:

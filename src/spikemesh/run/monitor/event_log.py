@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from pathlib import Path
 
@@ -15,25 +16,14 @@ MAX_LOG_BYTES = 8 << 20
 """The size at which the event log is rotated."""
 
 
-class EventLog:
-    """An event listener that appends JSON lines to `events.jsonl` and rotates it to `events.older.jsonl`.
-
-    Write errors are ignored, because losing a log line should not stop the node.
-    """
-
-    def __init__(self, folder: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
-        self._path = folder / LOG_NAME
-        self._rotated_path = folder / ROTATED_LOG_NAME
-        self._max_bytes = max_bytes
-
-    def __call__(self, event: Notice) -> None:
-        try:
-            if self._path.exists() and self._path.stat().st_size >= self._max_bytes:
-                self._path.replace(self._rotated_path)
-            with self._path.open("ab") as file:
-                file.write(encode_event(event))
-        except (OSError, UnicodeError):
-            pass
+def log_event(folder: Path, event: Notice, max_bytes: int = MAX_LOG_BYTES) -> None:
+    """Append an event to the log in `folder`. Errors are ignored, because a lost line should not stop the node."""
+    path = folder / LOG_NAME
+    with contextlib.suppress(OSError, UnicodeError):
+        if path.exists() and path.stat().st_size >= max_bytes:
+            path.replace(folder / ROTATED_LOG_NAME)
+        with path.open("ab") as file:
+            file.write(encode_event(event))
 
 
 def encode_event(event: Notice) -> bytes:

@@ -10,22 +10,21 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
+from functools import partial
 
 import msgspec
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Level, Notice
 from spikemesh.run.admin.history import list_members
-from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.monitor import members, model_sample
 from spikemesh.run.monitor.agreement import AgreementTracker
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter
-from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.run.session import NodeSession, Worker
 from spikemesh.swarm.crdt import RecordSet, Replica
-from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.guest_validator import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
@@ -38,26 +37,20 @@ MAX_CPU_FRACTION = 0.01
 
 
 class Recorder:
-    """Records the node in `folder`, and also logs to TensorBoard if that folder is given."""
+    """Records a running node, and also logs to TensorBoard if its options ask for that."""
 
-    def __init__(
-        self,
-        folder: Path,
-        node: Node,
-        model: ModelFunctions,
-        get_statistics: Callable[[], NodeStatistics],
-        tensorboard: Path | None = None,
-    ) -> None:
+    def __init__(self, session: NodeSession, worker: Worker | None) -> None:
+        folder = session.folder.path
         self._folder = folder
-        self._node = node
-        self._model = model
-        self._get_statistics = get_statistics
+        self._node = session.node
+        self._model = session.model
+        self._get_statistics = partial(session.statistics, worker)
         self._metrics_log = MetricsLogWriter(folder)
-        self._agreement = AgreementTracker(node)
+        self._agreement = AgreementTracker(session.node)
         self._tensorboard: TensorBoardWriter | None = None
-        if tensorboard is not None:
+        if session.config.tensorboard:
             with self._logging_errors("the TensorBoard log", "warning"):
-                self._tensorboard = TensorBoardWriter(tensorboard)
+                self._tensorboard = TensorBoardWriter(decode_path(session.config.tensorboard))
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
         self._refused_before = Counter(self._member_list.num_refused)
         self._listed_digest = b""

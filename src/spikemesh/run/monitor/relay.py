@@ -7,7 +7,7 @@ user would not notice the outage.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock
@@ -22,12 +22,6 @@ TIMEOUT_S = 10.0
 """The time allowed for reaching the relay. It must exceed the 3 s that iroh spends probing the network at startup."""
 
 
-class RelayProbe(Protocol):
-    """A function that returns whether the node is connected to a relay, waiting up to `timeout_s`."""
-
-    def __call__(self, *, timeout_s: float) -> Awaitable[bool]: ...
-
-
 def is_cut_off(node: Node) -> bool:
     """Return whether the node knows peers, but has neither a reachable peer nor a bucket."""
     return bool(node.peers.addresses()) and not node.peers.num_reachable() and not node.buckets
@@ -38,10 +32,18 @@ class RelayMonitor:
 
     Many runs have no internet access on purpose. Unreachable public relays therefore count as an outage only while
     the node `is_cut_off`.
+
+    Args:
+        wait_for_relay: Returns whether the node is connected to a relay, after waiting up to the given seconds.
     """
 
     def __init__(
-        self, relays: Relays, wait_for_relay: RelayProbe, is_cut_off: Callable[[], bool], clock: Clock, events: EventBus
+        self,
+        relays: Relays,
+        wait_for_relay: Callable[[float], Awaitable[bool]],
+        is_cut_off: Callable[[], bool],
+        clock: Clock,
+        events: EventBus,
     ) -> None:
         self.relays = relays
         self._wait_for_relay = wait_for_relay
@@ -62,7 +64,7 @@ class RelayMonitor:
         """Probe the relays until canceled. Return immediately if the node has none."""
         relays = str(self.relays)
         while self.relays.urls:
-            is_connected = await self._wait_for_relay(timeout_s=TIMEOUT_S)
+            is_connected = await self._wait_for_relay(TIMEOUT_S)
             if is_connected and self._has_reported_outage:
                 self._events.emit(Notice.info(Code.RELAY_RECONNECTED, f"reconnected to {relays}", relays=relays))
                 self._has_reported_outage = False

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import contextlib
 from itertools import islice
-from typing import NamedTuple
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.monitor.audit import audit
 from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
-from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import compute_turn_s, is_seal_due
 
@@ -24,67 +22,28 @@ QUIET_S = 180.0
 MAX_FINDINGS = 16
 
 
-class _TailSize(NamedTuple):
-    time_s: float
-    num_bytes: int
-
-
-class _SignsOfLife:
-    """Remembers when each sealer was last known to be running. All times are on the node's monotonic clock."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._times_s: dict[bytes, float] = {}
-        self._records = node.ledger.records
-
-    def get_time_s(self, key: bytes) -> float | None:
-        return self._times_s.get(key)
-
-    def update(self, now_s: float) -> None:
-        node = self._node
-        old = self._records
-        new = node.ledger.records
-        self._records = new
-        for key in new.roster.sealers:
-            has_sealed = new.manifest is not old.manifest and new.manifest.body.signer == key
-            has_published = new.counts.get(key, 0) > old.counts.get(key, 0)
-            peer = node.peers.get(key)
-            if key == node.id or has_sealed or has_published:
-                self._times_s[key] = now_s
-            elif peer is not None and peer.is_confirmed:
-                self._times_s[key] = max(peer.last_seen_s, self._times_s.get(key, peer.last_seen_s))
-
-
-class _Auditor:
-    """Audits the record set once for each roster and manifest."""
-
-    def __init__(self) -> None:
-        self._audited: tuple[bytes, bytes] | None = None
-        self.findings: tuple[AuditFinding, ...] = ()
-
-    def update(self, records: RecordSet) -> None:
-        version = (records.roster.digest, records.manifest.signed.id)
-        if version == self._audited:
-            return
-        self._audited = version
-        with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports a lost page.
-            self.findings = tuple(islice(audit(records), MAX_FINDINGS))
-
-
 class SealingMonitor:
-    """Collects the `SealingStatistics` of a node. Call `statistics` every few seconds, and only from the event loop."""
+    """Collects the `SealingStatistics` of a node. All times are on the node's monotonic clock.
+
+    Call `statistics` every few seconds, and only from the event loop.
+    """
 
     def __init__(self, node: Node) -> None:
         now_s = node.clock.monotonic_s()
         self._node = node
-        self._signs = _SignsOfLife(node)
-        self._auditor = _Auditor()
-        self._manifest = node.ledger.manifest
-        self._first_tail = _TailSize(now_s, node.ledger.records.tail_bytes)
+        self._records = node.ledger.records  # As of the last `_update`.
+        self._signs_of_life_s: dict[bytes, float] = {}  # When each sealer was last known to be running.
         self._last_sign_s = now_s
         self._num_unanswered = 0
         self._due_since_s = now_s
         self._pending_since_s = now_s
+        self._audited: tuple[bytes, bytes] | None = None
+        self._findings: tuple[AuditFinding, ...] = ()
+        self._start_measuring_tail()
+
+    def _start_measuring_tail(self) -> None:
+        self._tail_start_s = self._node.clock.monotonic_s()
+        self._tail_start_bytes = self._node.ledger.records.tail_bytes
 
     async def run(self) -> None:
         """Greet the sealers whenever they have been silent for a while. Run until canceled."""
@@ -93,7 +52,7 @@ class SealingMonitor:
         await node.context.has_started.wait()
         self._update()
         # What has arrived while the node caught up says nothing about how fast the tail grows.
-        self._first_tail = _TailSize(node.clock.monotonic_s(), node.ledger.records.tail_bytes)
+        self._start_measuring_tail()
         while True:
             await node.clock.sleep(PERIOD_S)
             self._update()
@@ -110,25 +69,42 @@ class SealingMonitor:
         return False
 
     def _update(self) -> None:
-        ledger = self._node.ledger
+        node = self._node
+        ledger = node.ledger
+        old = self._records
         records = ledger.records
-        now_s = self._node.clock.monotonic_s()
-        self._signs.update(now_s)
+        self._records = records
+        has_new_manifest = records.manifest is not old.manifest
+        now_s = node.clock.monotonic_s()
+
+        # Look for signs of life: a seal, an update or a message.
+        signs_s = self._signs_of_life_s
         for key in records.roster.sealers:
-            sign_s = self._signs.get_time_s(key)
-            if sign_s is not None and sign_s > self._last_sign_s:
-                self._last_sign_s = sign_s
+            has_sealed = has_new_manifest and records.manifest.body.signer == key
+            has_published = records.counts.get(key, 0) > old.counts.get(key, 0)
+            peer = node.peers.get(key)
+            if key == node.id or has_sealed or has_published:
+                signs_s[key] = now_s
+            elif peer is not None and peer.is_confirmed:
+                signs_s[key] = max(peer.last_seen_s, signs_s.get(key, peer.last_seen_s))
+            if key in signs_s and signs_s[key] > self._last_sign_s:
+                self._last_sign_s = signs_s[key]
                 self._num_unanswered = 0
-        if records.manifest is not self._manifest:
-            self._manifest = records.manifest
-            self._first_tail = _TailSize(now_s, records.tail_bytes)
-            self._due_since_s = now_s
-        if not is_seal_due(ledger):
+
+        # Restart the timers of whatever the node is not waiting for.
+        if has_new_manifest:
+            self._start_measuring_tail()
+        if has_new_manifest or not is_seal_due(ledger):
             self._due_since_s = now_s
         if ledger.is_damaged or records.roster.highest_reset <= records.manifest.body.reset:
             self._pending_since_s = now_s
-        if not ledger.is_damaged:  # Its empty replica has nothing to do with the run's state.
-            self._auditor.update(records)
+
+        # Audit each roster and manifest once. The empty replica of a damaged ledger says nothing about the run.
+        version = (records.roster.digest, records.manifest.signed.id)
+        if version != self._audited and not ledger.is_damaged:
+            self._audited = version
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports a lost page.
+                self._findings = tuple(islice(audit(records), MAX_FINDINGS))
 
     def statistics(self) -> SealingStatistics:
         self._update()
@@ -147,7 +123,7 @@ class SealingMonitor:
             turns_s=len(sealers) * compute_turn_s(ledger),
             is_catching_up=node.catch_up.is_busy,
             budget_left_s=self._estimate_budget_left_s(now_s),
-            findings=self._auditor.findings,
+            findings=self._findings,
             reset_pending_s=now_s - self._pending_since_s,
             wrong_sum_signer="" if wrong is None else wrong.signer.hex(),
         )
@@ -163,7 +139,7 @@ class SealingMonitor:
         if peer is not None and (peer.is_confirmed or peer.failures):
             name = peer.name or name
             is_reachable = peer.is_reachable
-        sign_s = self._signs.get_time_s(key)
+        sign_s = self._signs_of_life_s.get(key)
         silent_s = None if sign_s is None else now_s - sign_s
         return SealerContact(id=key.hex(), name=name, is_reachable=is_reachable, silent_s=silent_s)
 
@@ -180,9 +156,9 @@ class SealingMonitor:
         ledger = self._node.ledger
         tail_bytes = ledger.records.tail_bytes
         free_bytes = ledger.budget_bytes - ledger.max_delta_bytes - tail_bytes
-        added_bytes = tail_bytes - self._first_tail.num_bytes
+        added_bytes = tail_bytes - self._tail_start_bytes
         if free_bytes < 0:
             return 0.0
         if added_bytes <= 0:
             return None
-        return (now_s - self._first_tail.time_s) * free_bytes / added_bytes
+        return (now_s - self._tail_start_s) * free_bytes / added_bytes

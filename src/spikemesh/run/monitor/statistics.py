@@ -1,9 +1,14 @@
-"""The statistics that a node reports. `spikemesh status`, the progress display and the dashboard read them."""
+"""The statistics that a node reports, and `status.json`, the file in which it saves the latest ones.
+
+`collect.py` computes them. `spikemesh status`, the progress display and the dashboard read them.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Literal
 
 import msgspec
@@ -11,8 +16,11 @@ import msgspec
 from spikemesh.notices import Notice
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
+STATUS_NAME = "status.json"
 MAX_LOSSES = 64
 
 
@@ -230,7 +238,6 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     peak_rss_bytes: int
     num_starts: int
     """Number of times that this node has been started."""
-    started_from_snapshot: bool
     role: Role = "follower"
     invite: str = ""
     """The name of this node's invite, if its roster lists one."""
@@ -276,3 +283,17 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     def num_removed(self) -> int:
         """The number of updates that the admin has retracted or rolled back."""
         return self.num_records - self.num_updates
+
+
+def read_statistics(folder: Path) -> NodeStatistics | None:
+    """Return the statistics last saved in `folder`, or None if the file is missing or invalid."""
+    path = folder / STATUS_NAME
+    with os_errors("reading", path), contextlib.suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(path.read_bytes(), type=NodeStatistics)
+    return None
+
+
+def write_statistics(folder: Path, statistics: NodeStatistics) -> None:
+    """Replace `status.json`. The event loop calls this twice a second, so it must not wait for a busy disk."""
+    text = msgspec.json.format(msgspec.json.encode(statistics))
+    write_file_atomic(folder / STATUS_NAME, text, fsync=False)

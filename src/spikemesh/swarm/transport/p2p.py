@@ -107,7 +107,7 @@ class P2PTransport:
             raise ValueError("the address is not available before start() is called")
         return find_address(self._endpoint)
 
-    async def wait_for_relay(self, *, timeout_s: float) -> bool:
+    async def wait_for_relay(self, timeout_s: float) -> bool:
         """Return whether a relay accepts this node within `timeout_s`. This requires `start` and `relay_urls`."""
         try:
             await asyncio.wait_for(self._endpoint.online(), timeout_s)

@@ -23,8 +23,7 @@ from spikemesh.run.monitor.health import describe_contact, diagnose, find_notice
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics_log import Sample, decode_lines, read_metrics_log
 from spikemesh.run.monitor.model_sample import ModelSample
-from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.run.monitor.status import FILE_NAME as STATUS_NAME
+from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.units import ID_DIGITS, UNKNOWN_LOSS_UNIT, LossUnit

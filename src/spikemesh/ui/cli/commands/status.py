@@ -13,8 +13,13 @@ import msgspec
 
 from spikemesh.errors import TicketError
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
-from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, PeerStatistics, WorkerStatistics
-from spikemesh.run.monitor.status import read_statistics
+from spikemesh.run.monitor.statistics import (
+    DatasetStatistics,
+    NodeStatistics,
+    PeerStatistics,
+    WorkerStatistics,
+    read_statistics,
+)
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points

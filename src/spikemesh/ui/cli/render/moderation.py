@@ -6,17 +6,13 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import typer
 
 from spikemesh.errors import ModerationError
+from spikemesh.run.admin.outcome import Outcome
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.utils.units import ID_DIGITS, format_count, format_duration, nats_to_bits, quote_path
-
-if TYPE_CHECKING:
-    from spikemesh.run.admin.commands import Confirm
-    from spikemesh.run.admin.outcome import Outcome
 
 MEMBER_POINT_HINT = "Ask for the file, and pass it to `--restore` of `spikemesh admin sealer`"
 
@@ -26,25 +22,21 @@ def format_time_since(time_s: float) -> str:
     return f"{format_duration(max(0.0, time.time() - time_s))} ago"
 
 
-def make_confirm(*, dry_run: bool, yes: bool, as_json: bool) -> Confirm:
-    """Return a callback that shows a preview. It asks before a history reset, and before a ban from outdated state."""
-
-    def confirm(preview: Outcome) -> bool:
-        if preview.added_sealers and not dry_run:
-            return True
-        will_ask = (preview.has_reset or preview.may_be_outdated) and not (dry_run or yes)
-        if will_ask or not as_json:
-            print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
-        if not will_ask:
-            return not dry_run
-        if not sys.stdin.isatty():
-            raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
-        try:
-            return typer.confirm("Continue?", err=True)
-        except typer.Abort:
-            raise KeyboardInterrupt from None
-
-    return confirm
+def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
+    """Show a preview and return whether to sign. Ask before a history reset, and before a ban from outdated state."""
+    if preview.added_sealers and not dry_run:
+        return True
+    will_ask = (preview.has_reset or preview.may_be_outdated) and not (dry_run or yes)
+    if will_ask or not as_json:
+        print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
+    if not will_ask:
+        return not dry_run
+    if not sys.stdin.isatty():
+        raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
+    try:
+        return typer.confirm("Continue?", err=True)
+    except typer.Abort:
+        raise KeyboardInterrupt from None
 
 
 def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:

@@ -10,7 +10,7 @@ import msgspec
 
 from spikemesh.errors import StoreError
 from spikemesh.run.monitor.health import format_age
-from spikemesh.run.restore.points import RestorePoint, list_points
+from spikemesh.run.restore.points import list_points
 from spikemesh.utils.units import format_count, quote_path
 
 
@@ -29,22 +29,22 @@ def list_restore_points(folder: Path, damaged_numbers: Collection[int]) -> list[
 
     Reading them whole would take too long, so most damage is known only from the node's `damaged_numbers`.
     """
-    points = list_points(folder)
-    return [_make_entry(point, is_damaged=point.number in damaged_numbers) for point in points]
-
-
-def _make_entry(point: RestorePoint, *, is_damaged: bool) -> Entry:
-    try:
-        summary = None if is_damaged else point.read_summary()
-    except StoreError:
-        summary = None
-    return Entry(
-        path=str(point.path),
-        time_s=point.time_s,
-        is_pinned=point.is_pinned,
-        digest=None if summary is None else summary.digest,
-        num_updates=None if summary is None else summary.num_updates,
-    )
+    entries = []
+    for point in list_points(folder):
+        try:
+            summary = None if point.number in damaged_numbers else point.read_summary()
+        except StoreError:
+            summary = None
+        entries.append(
+            Entry(
+                path=str(point.path),
+                time_s=point.time_s,
+                is_pinned=point.is_pinned,
+                digest=None if summary is None else summary.digest,
+                num_updates=None if summary is None else summary.num_updates,
+            )
+        )
+    return entries
 
 
 def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple[str, str]]:
@@ -54,17 +54,12 @@ def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple
         yield "", "run for a minute, unless `join --restore-gb` is 0"
     for index, entry in enumerate(reversed(entries)):
         yield "restore points" if index == 0 else "", entry.path
-        yield "", f"  {_describe(entry)}"
+        contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")
+        age = format_age(max(0.0, time.time() - entry.time_s))
+        pin = ", pinned before a change that this node could not recompute" if entry.is_pinned else ""
+        yield "", f"  {contents}, {age}{pin}"
     if any(entry.is_pinned for entry in entries):
         yield "pins", "If the current model is good, release the pins:"
         yield "", f"  spikemesh config {quote_path(folder)} --release-pins"
         yield "", "If it is not, send a good restore point to the admin, or start a new run:"
         yield "", "  spikemesh init NEW --from POINT"
-
-
-def _describe(entry: Entry) -> str:
-    contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")
-    details = [contents, format_age(max(0.0, time.time() - entry.time_s))]
-    if entry.is_pinned:
-        details.append("pinned before a change that this node could not recompute")
-    return ", ".join(details)

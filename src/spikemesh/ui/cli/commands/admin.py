@@ -1,0 +1,343 @@
+"""`spikemesh admin` and its subcommands, which invite members and moderate a run.
+
+`commands` is imported only where it is needed, because `members` and `log` must work without the `node` extra.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.errors import PeerUnreachable
+from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.run.admin.history import LogEntry, read_log, read_members
+from spikemesh.run.config.parsing import check_invite_name
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.handle import Run
+from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.pause import YEAR_3000_S
+from spikemesh.ui.cli.arguments import Subcommand
+from spikemesh.ui.cli.options import (
+    FOLDER_ARGUMENT,
+    JSON_OPTION,
+    OUTDATED_OPTION,
+    PREVIEW_OPTION,
+    YES_OPTION,
+    parse_option,
+)
+from spikemesh.ui.cli.render.moderation import confirm_preview, describe_delivery, format_time_since, print_outcome
+from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, quote_path
+
+admin = typer.Typer(
+    help="Invite members and moderate a run.\n\n"
+    "Any member can run `members`, `log` and `sync`. The other commands need the run's admin key.",
+    no_args_is_help=True,
+)
+
+
+def _open_run(folder: Path, *, dry_run: bool, yes: bool, as_json: bool) -> Run:
+    """Return a run that shows a preview before it signs a decision, and asks for confirmation if necessary."""
+    confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
+    return Run(RunFolder.open_existing(folder), SPIKING_MODEL, confirm=confirm)
+
+
+@admin.command(cls=Subcommand)
+def invite(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the invite, such as that of its recipient.")],
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Create a ticket for one person, which you can revoke later.
+
+    Whoever has the ticket is a member and can change the model, so send it privately. It works on any number of
+    machines until you run `spikemesh admin ban FOLDER --invite NAME`. Only the run's admin can create invites.
+
+    \b
+    Example:
+      spikemesh admin invite my-run alice
+    """
+    name = parse_option(check_invite_name, name, "NAME")
+    run = RunFolder.open_existing(folder)
+    from spikemesh.run.admin import commands
+
+    outcome = commands.invite(run, SPIKING_MODEL, name)
+    if as_json:
+        print_json(outcome)
+        return
+    print(outcome.ticket)
+    typer.echo(describe_delivery(outcome, folder), err=True)
+
+
+@admin.command(cls=Subcommand)
+def sealer(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    key: Annotated[
+        str,
+        typer.Argument(
+            metavar="KEY",
+            help="The node's key, which its owner finds in the row `node` of `spikemesh status`. The first digits "
+            "suffice for a member that your node knows.",
+        ),
+    ],
+    remove: Annotated[bool, typer.Option("--remove", help="Remove this sealer. That is permanent.")] = False,
+    restore: Annotated[
+        str | None,
+        typer.Option(
+            metavar="POINT",
+            help="With --remove, also return to this restore point: a path from `spikemesh status`, or a file that a "
+            "member has sent you.",
+        ),
+    ] = None,
+    force: Annotated[bool, OUTDATED_OPTION] = False,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Let a member's node seal updates and validate guests, or end that.
+
+    The run continues without the admin while any sealer is online. A sealer is trusted with the weights, but cannot
+    invite, ban or roll back. If your node has found a wrong sum, removing a sealer also returns to your newest restore
+    point from before it. Only the run's admin can name or remove sealers.
+
+    \b
+    Examples:
+      spikemesh admin sealer my-run 3fa85c01d2
+      spikemesh admin sealer my-run 3fa85c01d2 --remove
+      spikemesh admin sealer my-run 3fa85c01d2 --remove --restore from-alice.zip
+    """
+    if not remove and (restore is not None or force):
+        raise typer.BadParameter("--restore and --force apply only with --remove.")
+    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = run.remove_sealer(key, restore=restore, force=force) if remove else run.add_sealer(key)
+    print_outcome(outcome, folder, as_json=as_json)
+
+
+@admin.command(cls=Subcommand)
+def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:
+    """List a run's members, their updates, the sealers and the invites.
+
+    A node appears here once it has published an update or is a sealer. Its name and its tokens come from its updates,
+    and it chooses them itself, so identify a person by their invite.
+    """
+    result = read_members(RunFolder.open_existing(folder))
+    if as_json:
+        print_json(result)
+        return
+    rows = [
+        (
+            member.key[:ID_DIGITS],
+            "(no update yet)" if member.last_time_s is None else member.name,
+            member.role,
+            member.invite,
+            member.num_updates,
+            member.num_removed,
+            f"{member.num_tokens:,}",
+            "" if member.last_time_s is None else format_time_since(member.last_time_s),
+        )
+        for member in result.members
+    ]
+    counts = ("updates", "removed", "tokens")
+    print_table(("key", "name", "role", "invite", *counts, "last update"), rows, right=counts)
+    print(f"\nsealers: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
+    print(f"active invites: {escape_name(', '.join(result.active_invites)) or 'none'}")
+    if result.revoked_invites:
+        print(f"revoked invites: {escape_name(', '.join(result.revoked_invites))}")
+
+
+@admin.command(cls=Subcommand)
+def log(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, help="Show this many of the newest updates. 0 shows all.")
+    ] = 20,
+    measure: Annotated[
+        bool,
+        typer.Option(
+            "--measure",
+            help="Measure how each listed update changed the held-out loss. Use this to find a harmful update, because "
+            "its worker can report any number.",
+        ),
+    ] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """List a run's updates, oldest first.
+
+    Each row shows who published an update, when, its size, and how it changed the held-out loss in bits per byte (bpb).
+    Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`.
+
+    \b
+    Example:
+      spikemesh admin log my-run --measure -n 50
+    """
+    run = RunFolder.open_existing(folder)
+    with show_progress(hidden=as_json) as progress:
+        entries = read_log(run, SPIKING_MODEL, limit=limit or None, measure=measure, progress=progress)
+    if as_json:
+        print_json(entries)
+    elif not entries:
+        print("this node has no updates yet")
+    else:
+        _print_entries(entries, SPIKING_MODEL.for_run(run.read_genesis()), measure=measure)
+
+
+def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measure: bool) -> None:
+    unit = model.loss_unit
+    numbers = ["round", "size", f"change ({unit.symbol})" if unit.symbol else "loss change"]
+    if measure:
+        numbers.append(f"loss ({unit.symbol})" if unit.symbol else "loss")
+    rows = [_format_row(entry, unit.scale, measure=measure) for entry in entries]
+    print_table(("update", "time", "worker", "name", "invite", *numbers, ""), rows, right=numbers)
+    if any(entry.loss_source == "worker" for entry in entries):
+        hint = "" if measure or model.make_evaluator is None else "; --measure checks it"
+        print(f"\n* as reported by the worker{hint}")
+
+
+def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[object, ...]:
+    mark = "*" if entry.loss_source == "worker" else " "
+    loss = "" if entry.loss_nats is None else f"{loss_scale * entry.loss_nats:.4g}"
+    return (
+        entry.id[:ID_DIGITS],
+        time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
+        entry.worker[:ID_DIGITS],
+        entry.name,
+        "(guest)" if entry.is_guest else entry.invite,
+        "" if entry.is_guest else entry.round,
+        format_bytes(entry.num_bytes),
+        "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",
+        *([loss] if measure else []),
+        "" if entry.state == "merged" else entry.state,
+    )
+
+
+@admin.command(cls=Subcommand)
+def ban(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    key: Annotated[
+        str | None, typer.Argument(metavar="KEY", help="The first digits of a key from `spikemesh admin members`.")
+    ] = None,
+    invite: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Ban this invite, and with it every key that has used it.")
+    ] = None,
+    retract: Annotated[bool, typer.Option("--retract", help="Also remove all earlier updates of these keys.")] = False,
+    force: Annotated[bool, OUTDATED_OPTION] = False,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Stop a worker from contributing. Its earlier updates stay.
+
+    Banning a key also revokes its invite, because the banned person could otherwise return with a new key. The other
+    keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
+    Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
+
+    To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
+
+    \b
+    Examples:
+      spikemesh admin ban my-run 3fa85c01d2
+      spikemesh admin ban my-run --invite alice
+    """
+    if (key is None) == (invite is None):
+        raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh admin members` lists both.")
+    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = run.ban(key, invite=invite, retract=retract, force=force)
+    print_outcome(outcome, folder, as_json=as_json)
+
+
+@admin.command(cls=Subcommand)
+def retract(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    updates: Annotated[
+        list[str], typer.Argument(metavar="UPDATE...", help="The first digits of each ID from `spikemesh admin log`.")
+    ],
+    force: Annotated[bool, OUTDATED_OPTION] = False,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Remove updates from the model, exactly.
+
+    The command first shows how much work would be lost, and the held-out loss with and without the updates. Later
+    updates stay. If others have already trained on top of a harmful update, `spikemesh admin rollback` usually gives a
+    better model. Only the run's admin can retract.
+
+    \b
+    Example:
+      spikemesh admin retract my-run 9b1de4a07c
+    """
+    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = run.retract(updates, force=force)
+    print_outcome(outcome, folder, as_json=as_json)
+
+
+@admin.command(cls=Subcommand)
+def rollback(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    update: Annotated[
+        str,
+        typer.Argument(
+            metavar="UPDATE",
+            help="The first update to remove, as an ID from `spikemesh admin log`. Or a restore point: a path from "
+            "`spikemesh status`, or a file that a member has sent you.",
+        ),
+    ],
+    force: Annotated[bool, OUTDATED_OPTION] = False,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Return the run to its state before an update, or to a restore point.
+
+    This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
+    loss either way. Workers continue from the earlier state on their own. If someone did harm on purpose, ban them
+    first. Only the run's admin can roll back, and `spikemesh status` shows how far. A restore point needs no
+    deltas, and so reaches further.
+
+    \b
+    Examples:
+      spikemesh admin rollback my-run 9b1de4a07c
+      spikemesh admin rollback my-run my-run/restore-points/0007-20260314T090000Z.zip
+      spikemesh admin rollback my-run from-alice.zip --dry-run
+    """
+    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    outcome = run.rollback(update, force=force)
+    print_outcome(outcome, folder, as_json=as_json)
+
+
+@admin.command(cls=Subcommand)
+def sync(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Exchange updates with peers and buckets once, and exit.
+
+    On a sealer, this also validates the updates that guests have left in a bucket, and seals all updates, which
+    frees the workers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
+    command regularly, for example from cron.
+
+    \b
+    Example:
+      spikemesh admin sync my-run
+    """
+    from spikemesh.run.admin import commands
+
+    run = RunFolder.open_existing(folder)
+    outcome = commands.sync(run, SPIKING_MODEL)
+    if as_json:
+        print_json(outcome)
+    else:
+        reached = f"{outcome.num_reached} of this node's peers and buckets" if outcome.num_reached else "nobody"
+        print(f"reached {reached}; the model has {format_count(outcome.num_updates, 'update')}")
+        if outcome.is_signed:
+            print(describe_delivery(outcome, folder))
+    if not outcome.num_reached and (run.read_peers() or run.read_config().bucket):
+        raise PeerUnreachable(
+            f"none of this node's peers and buckets responded. `spikemesh doctor {quote_path(folder)}` can show why."
+        )
