@@ -63,6 +63,7 @@ def test_three_nodes_train_one_model(tmp_path: Path) -> None:
     assert len({spikemesh.generate(folder, temperature=0) for folder in folders}) == 1
 
 
+@pytest.mark.long
 def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     names = {
         Trainer: ["__init__", "compute_loss", "train_step", "state"],
@@ -90,6 +91,7 @@ def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pyt
     assert all(used == threads["__init__"] for used in threads.values())
 
 
+@pytest.mark.long
 def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spikemesh.create(tmp_path / "run", preset="tiny")
 
@@ -113,6 +115,7 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
         assert run.ticket
 
 
+@pytest.mark.long
 def test_workers_with_the_default_options_read_different_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +142,7 @@ def test_workers_with_the_default_options_read_different_batches(
     assert len(set(batches)) == len(batches) == 4
 
 
+@pytest.mark.long
 def test_node_never_trains_on_data_that_nobody_chose(tmp_path: Path) -> None:
     created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, data=DATA)
     with spikemesh.join(created, train=False, **OPTIONS) as first:
@@ -151,6 +155,7 @@ def test_node_never_trains_on_data_that_nobody_chose(tmp_path: Path) -> None:
         spikemesh.join(fine_tuning, **OPTIONS)
 
 
+@pytest.mark.long
 def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> None:
     created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, overrides={"train.inner_steps": 2})
     with spikemesh.join(created, **OPTIONS) as first:
@@ -162,6 +167,7 @@ def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> Non
     assert losses[1:] == second.statistics().dataset.loss_curve_nats and losses[1].loss_nats != losses[2].loss_nats
 
 
+@pytest.mark.long
 def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
     lines: list[tuple[int, str]] = []
     with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", rounds=2), **OPTIONS) as run:
@@ -170,6 +176,7 @@ def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
     assert lines[-1][1].startswith("done") and "2 updates" in lines[-1][1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_updates_reach_a_slow_bucket_before_the_node_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_finished: bool

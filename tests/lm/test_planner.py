@@ -61,6 +61,7 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", ["1b", "1b-deep", "10b"])
 def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     """On a slow connection, they still suit 100."""

@@ -99,6 +99,7 @@ def count_pieces(folder: Path) -> int:
         return len([*store.pieces.hashes()])
 
 
+@pytest.mark.long
 def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
     async def scenario() -> None:
         contact = FakePeer(1, (), lambda number: number < 3)

@@ -67,6 +67,7 @@ def test_init_refuses_only_if_the_initial_weights_do_not_fit(
     assert list_logged_field(caplog, Code.MEMORY_TOO_SMALL, "available_bytes") == [100_000]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "free_bytes", "exit_code", "message"),
     [

@@ -38,6 +38,8 @@ from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 from tests.volunteers.join import create_fake_run
 
+pytestmark = pytest.mark.long
+
 NUM_SEALED = 3
 NUM_UPDATES = 5
 OPTIONS = {"bind": "127.0.0.1:0", "keep-gb": 9.0}
@@ -182,7 +184,7 @@ def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: P
     assert not [*folder.path.rglob(f"*{TEMP_SUFFIX}")]
 
 
-@pytest.mark.parametrize("damage", ["flip", *(pytest.param(name, marks=pytest.mark.long) for name in DAMAGES[1:])])
+@pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", [name for name in KINDS if name != "config.toml"])
 def test_damaged_file(
     image: Image, company: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, damage: str

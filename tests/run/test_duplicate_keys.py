@@ -26,6 +26,8 @@ from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this proc
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
+pytestmark = pytest.mark.long
+
 SETTLE_S = 32.0
 
 

@@ -123,6 +123,7 @@ def test_node_stops_cleanly_at_its_time_limit(
     assert folder.read_config() == NodeConfig(train=False, bind="127.0.0.1:0", hours="22-7")
 
 
+@pytest.mark.long
 def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path / "node")
     assert "the node was not paused" in run("resume", folder.path)[1]

@@ -64,6 +64,7 @@ def read_log(folder: Path) -> str:
     return "\n".join(map(str, events))
 
 
+@pytest.mark.long
 def test_second_join_names_the_call_that_stops_the_first(folder: Path) -> None:
     node = spikemesh.join(folder, train=False)
     with pytest.raises(StoreBusy, match="this process is already running") as error:
@@ -83,6 +84,7 @@ def test_leave_raises_if_another_process_runs_the_node(folder: Path) -> None:
         spikemesh.open(folder).leave()
 
 
+@pytest.mark.long
 def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(folder.parent)
     with spikemesh.join("node", train=False) as node:
@@ -135,6 +137,7 @@ def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # no
     assert run("config", folder, "--new-identity")[0] == 0 and "identity.key" not in read_log(folder)
 
 
+@pytest.mark.long
 def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
     invite = (path := folder / "invite.key").read_bytes()
     with spikemesh.join(folder, train=False) as node:
@@ -146,6 +149,7 @@ def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
             node.get_ticket()
 
 
+@pytest.mark.long
 def test_changed_genesis_is_named_and_can_be_restored(
     folder: Path,
     trained: Path,
@@ -186,6 +190,7 @@ def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
     assert code == 8 and "now holds a different dataset" in complaints
 
 
+@pytest.mark.long
 def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
     paths = [RestorePoint(folder, number, time_s=number).path for number in (1, 2, 3)]
     with Store.open(folder) as store:
@@ -255,6 +260,7 @@ def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path,
     np.testing.assert_equal(new_state, old_state)
 
 
+@pytest.mark.long
 def test_member_without_training_validates_guests_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:  # noqa: F811
     admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
     events: list[Any] = []

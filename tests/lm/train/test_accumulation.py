@@ -89,6 +89,7 @@ def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: E
     model.embedding.bytes.register_hook(hook)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", OUT_OF_MEMORY, ids=["cuda", "mps", "cpu"])
 def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
     make_trainer: MakeTrainer, train_config: TrainConfig, error: Exception

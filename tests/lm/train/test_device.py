@@ -78,6 +78,7 @@ def test_memory_that_torch_has_cached_counts_as_free() -> None:
     assert Machine(gpu="cuda", cached_gb=14).plan() == Machine(gpu="cuda").plan()
 
 
+@pytest.mark.long
 def test_sealer_of_a_public_run_needs_main_memory_to_judge_guests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

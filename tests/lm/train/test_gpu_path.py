@@ -63,6 +63,7 @@ def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(text: Bytes, mo
         assert float((actual[name] - expected[name]).norm() / expected[name].norm()) < 0.01, name
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("without_kernels")
 def test_fp16_training_follows_fp32(text: Bytes) -> None:
     model = make_model(CONFIG, text)
@@ -77,6 +78,7 @@ def test_fp16_training_follows_fp32(text: Bytes) -> None:
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing: bool) -> None:
@@ -103,6 +105,7 @@ def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
     assert compact / full < 0.8 and estimates[1] / estimates[0] == pytest.approx(compact / full, rel=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
     """The batch has the tokens of 8 x 512 bytes in shorter sequences, because each time step takes long on `meta`."""
@@ -113,6 +116,7 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool)
     assert plan.estimate_bytes(config, train_config) == pytest.approx(peak_bytes, rel=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("preset", "overrides"), [("25m", {"model.num_layers": 2}), ("1b-deep", {"model.num_layers": 6})]
 )
@@ -125,6 +129,7 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
     assert estimate == pytest.approx(count_peak_bytes(config, train_config, plan), rel=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True)])
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
     config, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})

@@ -80,6 +80,7 @@ def test_500_times_the_learning_rate_is_withheld_after_honest_rounds(
     assert train_round(trainer, number) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -140,6 +141,7 @@ def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, rea
         finish_round(trainer, 1)
 
 
+@pytest.mark.long
 def test_gradient_ascent_is_withheld_only_with_an_evaluator(
     make_trainer: MakeTrainer, train_config: TrainConfig, text: Bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

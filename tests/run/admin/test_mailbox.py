@@ -38,6 +38,7 @@ def wait_for_request(folder: RunFolder) -> Path:
     return next(folder.commands_path.glob("*.request"))
 
 
+@pytest.mark.long
 def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder) -> None:
     folder.commands_path.mkdir()
     for name, age_s in (("a.request", 2), ("b.request", -20), ("c.running", 2), ("d.reply", 2)):
@@ -50,6 +51,7 @@ def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder)
         wait_until(lambda: not any(folder.commands_path.iterdir()), lambda: [*folder.commands_path.iterdir()])
 
 
+@pytest.mark.long
 def test_unreadable_request_does_not_stop_the_node(folder: RunFolder) -> None:
     folder.commands_path.mkdir()
     (folder.commands_path / "0.request").write_bytes(b"\xc1 from another version")
@@ -58,12 +60,14 @@ def test_unreadable_request_does_not_stop_the_node(folder: RunFolder) -> None:
         assert (folder.commands_path / "0.reply").exists() and folder.is_running
 
 
+@pytest.mark.long
 def test_concurrent_commands_are_each_executed_once(folder: RunFolder) -> None:
     with spikemesh.join(folder.path) as node, ThreadPoolExecutor(4) as threads:
         assert len({*threads.map(node.invite, "abcd")}) == 4
     assert sorted(node.members().active_invites) == [*"abcd", "default"]
 
 
+@pytest.mark.long
 def test_command_starts_the_node_if_it_stops_before_claiming_the_request(folder: RunFolder) -> None:
     handle = spikemesh.open(folder.path)
     with ThreadPoolExecutor(1) as thread:
@@ -87,6 +91,7 @@ def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: Ru
     assert handle.members().active_invites == ("default",) and not any(folder.commands_path.iterdir())
 
 
+@pytest.mark.long
 def test_command_does_not_wait_forever_for_a_node_that_has_restarted(folder: RunFolder) -> None:
     """The sender need not see the folder unlocked, such as when the node takes a new key."""
     with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patch:
@@ -98,6 +103,7 @@ def test_command_does_not_wait_forever_for_a_node_that_has_restarted(folder: Run
             result.result(HANG_S)
 
 
+@pytest.mark.long
 def test_command_does_not_wait_forever_for_a_dropped_request(folder: RunFolder) -> None:
     """A request looks stale to the node after the machine was suspended, or after the clock has jumped."""
     with ThreadPoolExecutor(1) as thread, folder_lock(folder.path):
@@ -107,6 +113,7 @@ def test_command_does_not_wait_forever_for_a_dropped_request(folder: RunFolder) 
             result.result(HANG_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["alice", "default"], ids=["signed", "refused"])
 def test_command_leaves_a_stopped_node_looking_as_it_did(folder: RunFolder, name: str) -> None:
     with spikemesh.join(folder.path) as node:
@@ -119,6 +126,7 @@ def test_command_leaves_a_stopped_node_looking_as_it_did(folder: RunFolder, name
     assert shown.health.code == Code.STOPPED and shown.round == worker.round
 
 
+@pytest.mark.long
 def test_command_works_inside_an_event_loop(folder: RunFolder) -> None:
     """A notebook runs its cells in an event loop."""
 

@@ -35,6 +35,8 @@ from tests.swarm.node.cluster import Cluster
 from tests.ui.cli.conftest import Run, run  # noqa: F401
 from tests.volunteers.join import create_fake_run
 
+pytestmark = pytest.mark.long
+
 MODERATION_ERROR = 12
 BOB_KEY = peer_id(BOB).hex()
 

@@ -141,6 +141,7 @@ def test_config_command_shows_and_resets_options(
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
 
 
+@pytest.mark.long
 def test_restarted_node_trains_on_its_saved_dataset(
     tmp_path: Path,
     text: Path,  # noqa: F811

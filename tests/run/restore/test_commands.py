@@ -31,6 +31,8 @@ from tests.run.moderated import LOOPBACK, PoisonedRun
 from tests.run.restore.keeping import make_disguised_erasure, make_wrong_sum
 from tests.ui.cli.conftest import Run, run  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 Forge = Callable[[Ledger, Identity], Manifest]
 
 
@@ -71,7 +73,6 @@ def join_member(founder: Path, folder: Path) -> spikemesh.Run:
     return member
 
 
-@pytest.mark.long
 def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
     template: PoisonedRun, tmp_path: Path, run: Run
 ) -> None:
@@ -199,7 +200,6 @@ def make_model() -> torch.nn.Module:
     return model
 
 
-@pytest.mark.long
 def test_an_attached_model_continues_from_a_restore_point(tmp_path: Path, run: Run) -> None:
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)

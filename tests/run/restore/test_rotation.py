@@ -148,6 +148,7 @@ def test_a_list_of_updates_that_does_not_fit_is_left_out(node: Keeping) -> None:
         read_point_records(path, node.ledger.genesis)
 
 
+@pytest.mark.long
 def test_damage_never_yields_other_weights_or_another_error(node: Keeping) -> None:
     path = save_mixed_point(node)
     intact = path.read_bytes()

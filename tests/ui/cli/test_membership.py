@@ -29,6 +29,8 @@ from tests.support.sim.fixtures import make_delta
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

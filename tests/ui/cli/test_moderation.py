@@ -28,6 +28,8 @@ from tests.support.sim.fixtures import make_delta, make_proof, peer_id
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
+pytestmark = pytest.mark.long
+
 MODERATION_ERROR = 12
 KEYS = {index: peer_id(index).hex() for index in (LAPTOP, DESKTOP, BOB)}
 

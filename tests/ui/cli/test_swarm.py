@@ -30,6 +30,8 @@ from tests.shared import build_once
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import ControlledVolunteer, wait_for
 
+pytestmark = pytest.mark.long
+
 
 def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "spikemesh", *arguments]
@@ -110,7 +112,6 @@ def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: P
     assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
 
 
-@pytest.mark.long
 def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp_path: Path, text: Path) -> None:
     """The fixture has stopped this node with SIGINT too. The copy forgets its peers, or it would wait for them."""
     shutil.copytree(finished_run / "node-2", tmp_path / "node", ignore=shutil.ignore_patterns("peers.json"))
@@ -143,7 +144,6 @@ def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
     assert code == 3 and "spikemesh init" in get_error_line(err)
 
 
-@pytest.mark.long
 def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
     from spikemesh.swarm.codec import encode_ticket
     from spikemesh.swarm.transport import PeerAddress
@@ -156,7 +156,6 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     assert not (tmp_path / "node").exists()
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs to limit a running process")
 def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
     """A file size limit simulates a full disk. Once it is lifted, the node resumes."""
@@ -217,7 +216,6 @@ def test_corrupt_store_is_reported(
     assert before == {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
 
 
-@pytest.mark.long
 def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path) -> None:
     preset = tmp_path / "preset.toml"
     overrides = ("--set", "train.num_rounds=20")
@@ -262,7 +260,6 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 
 
-@pytest.mark.long
 def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
     """After SIGKILL the demo cannot stop its workers, so they must exit on their own and release their folders."""
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
@@ -282,7 +279,6 @@ def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
     hang.wait_until(all_exited, lambda: locked)
 
 
-@pytest.mark.long
 def test_help_works() -> None:
     result = spikemesh("--help")
     assert result.returncode == 0 and "Exit codes" in result.stdout

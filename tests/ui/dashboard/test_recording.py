@@ -47,6 +47,7 @@ def test_thinning_is_bounded_even_and_independent_of_when_it_ran(batch_sizes: li
     assert len({b.index - a.index for a, b in pairwise(older)}) <= 1
 
 
+@pytest.mark.long
 def test_metrics_log_stays_bounded_and_recovers_from_half_a_line(finished_run: Path, tmp_path: Path) -> None:
     stats = spikemesh.open(finished_run).statistics()
     writer = MetricsLogWriter(tmp_path)
@@ -59,6 +60,7 @@ def test_metrics_log_stays_bounded_and_recovers_from_half_a_line(finished_run: P
     assert len(samples) <= metrics_log.MAX_SAMPLES and samples[-1].index == 2 * metrics_log.MAX_SAMPLES - 1
 
 
+@pytest.mark.long
 def test_node_keeps_running_if_it_cannot_record(
     finished_run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,8 @@ from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 
+pytestmark = pytest.mark.long
+
 TOKEN = "a-secret-of-25-characters"
 PATHS = ("", "events", "metrics")
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
