@@ -22,7 +22,7 @@ from spikemesh import __version__
 from spikemesh.errors import first_expected_error
 from spikemesh.ui.cli.arguments import Subcommand
 from spikemesh.ui.cli.exit_codes import EXIT_CODES_HELP, get_exit_code
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.render.text import escape_lines, escape_name
 from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
 
 SECTIONS = {
@@ -119,7 +119,7 @@ def main() -> None:
         message = str(expected)
         if message:
             # Escape control characters, because the message may quote untrusted files.
-            text = "\n".join(map(escape_name, message.split("\n")))
+            text = escape_lines(message)
             with contextlib.suppress(OSError):  # If stderr cannot be written, the exit code still reports the error.
                 print(f"spikemesh: {text}", file=sys.stderr)
         sys.exit(get_exit_code(expected))

@@ -56,7 +56,11 @@ class Subcommand(TyperCommand):
             if row is None:
                 continue
             heading = getattr(param, "rich_help_panel", None) or f"{param.param_type_name.capitalize()}s"
-            sections.setdefault(heading, []).append(_simplify(*row))
+            # Show `<int range>` as `<int>`, and omit huge bounds, such as those of a seed.
+            name, text = row
+            name = name.replace(" range>", ">")
+            text = re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
+            sections.setdefault(heading, []).append((name, text))
         for heading, rows in sections.items():
             with formatter.section(heading):
                 formatter.write_dl(rows)
@@ -114,11 +118,6 @@ def usage_errors(option: str | None = None) -> Iterator[None]:
         raise typer.BadParameter(str(error), param_hint=option) from error
 
 
-def _simplify(name: str, text: str) -> tuple[str, str]:
-    """Shorten an option's help: show `<int range>` as `<int>`, and omit huge bounds, such as those of a seed."""
-    return name.replace(" range>", ">"), re.sub(r"; 0<=x<=\d{17,}|  \[0<=x<=\d{17,}\]", "", text)
-
-
 def _as_sequence(value: object) -> Sequence[object]:
     return value if isinstance(value, list | tuple) else [value]
 
@@ -129,14 +128,10 @@ def find_problem(value: object, *, is_path: bool) -> str | None:
         return f"expected a finite number, got {value}"
     if is_path and isinstance(value, str | Path):
         return _find_path_problem(Path(value))
-    if isinstance(value, str) and not _is_valid_text(value):
+    # Python represents the undecodable bytes of an argument as lone surrogates.
+    if isinstance(value, str) and any("\ud800" <= char <= "\udfff" for char in value):
         return f"expected UTF-8 text, got {escape_name(value)!r}"
     return None
-
-
-def _is_valid_text(value: str) -> bool:
-    """Return False if `value` has lone surrogates, which is how Python represents undecodable argument bytes."""
-    return not any("\ud800" <= char <= "\udfff" for char in value)
 
 
 def _find_path_problem(path: Path) -> str | None:

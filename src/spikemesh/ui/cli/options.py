@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import typer
 
@@ -15,15 +14,6 @@ from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.run.config import parsing
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.utils.files.os_errors import check_writable
-
-Value = TypeVar("Value")
-Result = TypeVar("Result")
-
-
-def parse_option(parse: Callable[[Value], Result], value: Value, option: str | None = None) -> Result:
-    """Return `parse(value)`, and report a `ValueError` as a usage error for `option`."""
-    with usage_errors(option):
-        return parse(value)
 
 
 def check_threads(num_threads: int | None) -> int | None:
@@ -137,19 +127,8 @@ SET_OPTION = typer.Option(
 )
 
 
-class Device(StrEnum):
-    AUTO = "auto"
-    CPU = "cpu"
-    CUDA = "cuda"
-    MPS = "mps"
-
-
-class Precision(StrEnum):
-    AUTO = "auto"
-    FP32 = "fp32"
-    BF16 = "bf16"
-    FP16 = "fp16"
-
+Device = Literal["auto", "cpu", "cuda", "mps"]
+Precision = Literal["auto", "fp32", "bf16", "fp16"]
 
 DEVICE_HELP = (
     "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one, except "
@@ -178,9 +157,11 @@ RELAY_HELP = (
 
 def parse_relays(values: list[str] | None) -> str | None:
     """Validate the values of `--relay`, and return them in the form in which they are saved."""
-    return parse_option(parsing.check_relay, ",".join(values), "--relay") if values else None
+    with usage_errors("--relay"):
+        return parsing.check_relay(",".join(values)) if values else None
 
 
 def parse_bucket_urls(urls: list[str] | None) -> tuple[str, ...]:
     """Validate the values of `--bucket` and make local paths absolute."""
-    return parse_option(parsing.normalize_bucket_urls, urls or (), "--bucket")
+    with usage_errors("--bucket"):
+        return parsing.normalize_bucket_urls(urls or ())

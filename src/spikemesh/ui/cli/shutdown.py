@@ -17,6 +17,8 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from types import FrameType
 
+from spikemesh.ui.cli.streams import discard_output
+
 INTERRUPTED_EXIT_CODE = 130
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -42,7 +44,7 @@ class GracefulShutdown:
     def __init__(self) -> None:
         self.is_requested = False
         self._requested_s = 0.0
-        self._stop: Callable[[], object] = _exit_now
+        self._stop: Callable[[], object] = lambda: sys.exit(0)  # There is nothing to clean up before the node starts.
         self._terminals = [fd for fd in (1, 2) if os.isatty(fd)]
 
     def handle_signal(self, signal_number: int, _frame: FrameType | None) -> None:
@@ -50,7 +52,9 @@ class GracefulShutdown:
         if not self.is_requested:
             self.is_requested = True
             self._requested_s = time.monotonic()
-            _redirect_to_devnull([fd for fd in self._terminals if not os.isatty(fd)])
+            for fd in self._terminals:
+                if not os.isatty(fd):  # The terminal was closed, so writing to it would fail.
+                    discard_output(fd)
             clear_line = "\r\x1b[K" if 2 in self._terminals else ""  # Erase the status line.
             message = f"{clear_line}shutting down… (press Ctrl-C again to exit immediately)\n"
             with contextlib.suppress(OSError):  # Use os.write because the signal may have interrupted a print call.
@@ -85,7 +89,7 @@ class GracefulShutdown:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
         finally:
-            self._stop = _do_nothing
+            self._stop = lambda: None  # The work has ended. A signal must not interrupt the cleanup.
 
 
 @contextlib.contextmanager
@@ -108,25 +112,8 @@ def graceful_shutdown(*, on_eof: bool) -> Iterator[GracefulShutdown]:
             signal.signal(signal_number, handler)
 
 
-def _exit_now() -> None:
-    """Exit the process. A signal triggers this if it arrives before the node has started."""
-    sys.exit(0)
-
-
-def _do_nothing() -> None:
-    """Ignore a signal that arrives after the node's work has ended, so that the node can finish its cleanup."""
-
-
 def _signal_on_eof() -> None:
     with contextlib.suppress(OSError):
         while os.read(0, 4096):
             pass
     os.kill(os.getpid(), EOF_SIGNAL)
-
-
-def _redirect_to_devnull(fds: list[int]) -> None:
-    """Discard further output on `fds`, because writing to a closed terminal would fail."""
-    devnull = os.open(os.devnull, os.O_WRONLY)
-    for fd in fds:
-        os.dup2(devnull, fd)
-    os.close(devnull)

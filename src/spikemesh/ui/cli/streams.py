@@ -37,11 +37,16 @@ class _Stdout(io.TextIOWrapper):
         try:
             yield
         except OSError as error:
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(devnull, self.fileno())
-            os.close(devnull)
+            discard_output(self.fileno())
             error.filename = "standard output"
             raise
+
+
+def discard_output(fd: int) -> None:
+    """Send all further output on the file descriptor `fd` to /dev/null."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, fd)
+    os.close(devnull)
 
 
 def prepare_streams() -> None:

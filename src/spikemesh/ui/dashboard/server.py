@@ -29,7 +29,6 @@ from spikemesh import __version__
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.monitor.metrics import list_metrics
-from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import State, StateReader, find_changes
 from spikemesh.utils.files.lock import is_locked
@@ -75,7 +74,7 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
     host, port = check_access(bind, token)
     stopping = threading.Event()
     config = uvicorn.Config(
-        _Gate(_build_app(StateReader(Path(folder).absolute()), stopping), token),
+        _build_app(StateReader(Path(folder).absolute()), token, stopping),
         log_config=None,
         log_level="error",  # The access log would contain the token.
         lifespan="off",
@@ -130,35 +129,26 @@ def _is_loopback(host: str) -> bool:
     return False
 
 
-class _Gate:
-    """ASGI middleware that refuses requests without the token.
+def _find_refusal(request: Request, token: str | None) -> Response | None:
+    """Return the error response for a request without the token, or None if the request is allowed.
 
     If there is no token, the request must be addressed to a loopback name. Otherwise any website could read the
     dashboard by pointing its own domain at 127.0.0.1 (DNS rebinding).
     """
-
-    def __init__(self, app: ASGIApp, token: str | None) -> None:
-        self._app = app
-        self._token = token
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await (self._refuse(Request(scope)) or self._app)(scope, receive, send)
-
-    def _refuse(self, request: Request) -> Response | None:
-        if self._token is None:
-            with contextlib.suppress(ValueError):
-                if _is_loopback(urlsplit(f"//{request.headers.get('host', '')}").hostname or ""):
-                    return None
-            return PlainTextResponse("Without a token, this dashboard is available only as localhost.\n", 403)
-        given = request.query_params.get("token") or request.headers.get("authorization", "").removeprefix("Bearer ")
-        if hmac.compare_digest(given.encode(), self._token.encode()):
-            return None
-        return PlainTextResponse(
-            "The token is missing or wrong. Add ?token=TOKEN to the address.\n", 401, {"www-authenticate": "Bearer"}
-        )
+    if token is None:
+        with contextlib.suppress(ValueError):
+            if _is_loopback(urlsplit(f"//{request.headers.get('host', '')}").hostname or ""):
+                return None
+        return PlainTextResponse("Without a token, this dashboard is available only as localhost.\n", 403)
+    given = request.query_params.get("token") or request.headers.get("authorization", "").removeprefix("Bearer ")
+    if hmac.compare_digest(given.encode(), token.encode()):
+        return None
+    return PlainTextResponse(
+        "The token is missing or wrong. Add ?token=TOKEN to the address.\n", 401, {"www-authenticate": "Bearer"}
+    )
 
 
-def _build_app(reader: StateReader, stopping: threading.Event) -> Starlette:
+def _build_app(reader: StateReader, token: str | None, stopping: threading.Event) -> ASGIApp:
     page = render_page()
     registry = CollectorRegistry()
     registry.register(_NodeCollector(reader))
@@ -172,7 +162,13 @@ def _build_app(reader: StateReader, stopping: threading.Event) -> Starlette:
     async def get_metrics(_: Request) -> Response:
         return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
-    return Starlette(routes=[Route("/", get_page), Route("/events", get_events), Route("/metrics", get_metrics)])
+    app = Starlette(routes=[Route("/", get_page), Route("/events", get_events), Route("/metrics", get_metrics)])
+
+    async def serve_if_allowed(scope: Scope, receive: Receive, send: Send) -> None:
+        respond = _find_refusal(Request(scope), token) or app
+        await respond(scope, receive, send)
+
+    return serve_if_allowed
 
 
 async def _stream_changes(reader: StateReader, stopping: threading.Event) -> AsyncIterator[bytes]:
@@ -198,20 +194,19 @@ class _NodeCollector:
         stats = self._reader.read_statistics()
         is_up = is_locked(self._reader.folder)
         yield GaugeMetricFamily("spikemesh_up", "1 if the node is running.", is_up)
-        if stats is not None and is_up:
-            labels = {"run": stats.run_id, "node": stats.id, "role": stats.role, "version": __version__}
-            yield InfoMetricFamily("spikemesh_node", "The node's identity.", labels)
-            yield GaugeMetricFamily("spikemesh_status_timestamp_seconds", "When the node last reported.", stats.time_s)
-            yield _describe_sealers(stats)
-            for name, value, text in list_metrics(stats):
-                family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-                yield family(f"spikemesh_{name}", text, value)
+        if stats is None or not is_up:
+            return
+        labels = {"run": stats.run_id, "node": stats.id, "role": stats.role, "version": __version__}
+        yield InfoMetricFamily("spikemesh_node", "The node's identity.", labels)
+        yield GaugeMetricFamily("spikemesh_status_timestamp_seconds", "When the node last reported.", stats.time_s)
 
+        text = "1 if the last direct contact with a sealer succeeded, 0 if it failed, and NaN if there was none."
+        sealers = GaugeMetricFamily("spikemesh_sealer_reachable", text, labels=["key", "name"])
+        for contact in stats.sealing.contacts:
+            is_reachable = math.nan if contact.is_reachable is None else float(contact.is_reachable)
+            sealers.add_metric([contact.id, contact.name], is_reachable)
+        yield sealers
 
-def _describe_sealers(stats: NodeStatistics) -> Metric:
-    text = "1 if the last direct contact with a sealer succeeded, 0 if it failed, and NaN if there was none."
-    family = GaugeMetricFamily("spikemesh_sealer_reachable", text, labels=["key", "name"])
-    for contact in stats.sealing.contacts:
-        value = math.nan if contact.is_reachable is None else float(contact.is_reachable)
-        family.add_metric([contact.id, contact.name], value)
-    return family
+        for name, value, text in list_metrics(stats):
+            family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            yield family(f"spikemesh_{name}", text, value)

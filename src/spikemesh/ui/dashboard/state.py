@@ -10,9 +10,9 @@ import contextlib
 import datetime
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -21,7 +21,7 @@ from spikemesh.run.monitor import members, metrics_log, model_sample
 from spikemesh.run.monitor.event_log import LOG_NAME, ROTATED_LOG_NAME
 from spikemesh.run.monitor.health import describe_contact, diagnose, find_notices
 from spikemesh.run.monitor.members import MemberList, read_json
-from spikemesh.run.monitor.metrics_log import Sample, decode_lines, read_metrics_log
+from spikemesh.run.monitor.metrics_log import decode_lines, read_metrics_log
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
@@ -61,7 +61,10 @@ class SealerRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """The node's health and its latest statistics."""
+    """The node's health, and the part of its statistics that is safe to share.
+
+    `NodeStatistics` itself is not sent to the page, because it has paths, URLs and unsanitized names.
+    """
 
     health: Notice
     color: str = "idle"
@@ -109,18 +112,20 @@ class StateReader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.read_statistics = _Cached(folder / STATUS_NAME, lambda path: read_json(path, NodeStatistics))
-        self._sections: dict[str, Callable[[], object]] = {
-            "metrics_log": _Cached(folder / metrics_log.FILE_NAME, lambda _: read_metrics_log(folder)),
-            "member_list": _Cached(folder / members.FILE_NAME, _read_member_list),
-            "model": _Cached(folder / model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
-            "events": _Cached(folder / LOG_NAME, _read_events),
-        }
+        self._cache: dict[str, tuple[object, Any]] = {}  # By file name, the file's version and its parsed content.
+
+    def read_statistics(self) -> NodeStatistics | None:
+        return self._read_cached(STATUS_NAME, lambda path: read_json(path, NodeStatistics))
 
     def read(self) -> State:
         stats = self.read_statistics()
         is_running = is_locked(self.folder)
-        sections: State = {name: read() for name, read in self._sections.items()}
+        sections: State = {
+            "metrics_log": self._read_cached(metrics_log.FILE_NAME, lambda _: read_metrics_log(self.folder)),
+            "member_list": self._read_cached(members.FILE_NAME, _read_member_list),
+            "model": self._read_cached(model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
+            "events": self._read_cached(LOG_NAME, _read_events),
+        }
         has_stopped_cleanly = any(event.event == Code.NODE_STOPPED for event in sections["events"][:1])
         health = diagnose(
             stats, self.folder, is_running=is_running, now_s=time.time(), has_stopped_cleanly=has_stopped_cleanly
@@ -128,6 +133,18 @@ class StateReader:
         if stats is None:
             return {"node": NodeSection(health=_prepare_notice(health)), **sections}
         return {"node": _describe_node(stats, health, is_running=is_running), **sections}
+
+    def _read_cached(self, name: str, read: Callable[[Path], Value]) -> Value:
+        """Return `read(path)` for the file `name`. Call it again only if the file was changed, replaced or deleted."""
+        path = self.folder / name
+        version = None
+        with contextlib.suppress(OSError):
+            status = path.stat()
+            version = status.st_ino, status.st_size, status.st_mtime_ns
+        if name not in self._cache or self._cache[name][0] != version:
+            self._cache[name] = version, read(path)
+        content: Value = self._cache[name][1]
+        return content
 
 
 def _prepare_notice(notice: Notice) -> Notice:
@@ -139,31 +156,11 @@ def _prepare_notice(notice: Notice) -> Notice:
 def find_changes(old: State, new: State) -> State:
     """Return the sections of `new` that differ. If the metrics log has only grown, `new_samples` replaces it."""
     changes = {name: value for name, value in new.items() if name not in old or value != old[name]}
-    if "metrics_log" in changes and "metrics_log" in old and _starts_with(new["metrics_log"], old["metrics_log"]):
-        changes["new_samples"] = changes.pop("metrics_log")[len(old["metrics_log"]) :]
+    sent = old.get("metrics_log", ())
+    samples = changes.get("metrics_log", ())
+    if 0 < len(sent) <= len(samples) and samples[len(sent) - 1] == sent[-1]:
+        changes["new_samples"] = changes.pop("metrics_log")[len(sent) :]
     return changes
-
-
-def _starts_with(samples: Sequence[Sample], prefix: Sequence[Sample]) -> bool:
-    return 0 < len(prefix) <= len(samples) and samples[len(prefix) - 1] == prefix[-1]
-
-
-class _Cached(Generic[Value]):
-    """Calls `read(path)` again only if the file was changed, replaced or deleted."""
-
-    def __init__(self, path: Path, read: Callable[[Path], Value]) -> None:
-        self._path = path
-        self._read = read
-        self._entry: tuple[object, Value] | None = None
-
-    def __call__(self) -> Value:
-        version = None
-        with contextlib.suppress(OSError):
-            status = self._path.stat()
-            version = status.st_ino, status.st_size, status.st_mtime_ns
-        if self._entry is None or self._entry[0] != version:
-            self._entry = version, self._read(self._path)
-        return self._entry[1]
 
 
 def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -> NodeSection:
@@ -175,11 +172,22 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         color = "ok"
     elif health.level == "info" or (worker is not None and health == worker.pause_reason):
         color = "idle"
+
+    sealers = []
+    for contact in stats.sealing.contacts:
+        state = describe_contact(contact, stats.id, is_running=is_running)
+        sealers.append(SealerRow(id=contact.id[:ID_DIGITS], name=sanitize_line(contact.name), state=state))
+
+    # Numbers need no sanitizing, so a new numeric field reaches the page without a change here.
+    fields = msgspec.structs.asdict(stats)
+    del fields["time_s"]  # It always changes, so an idle node's section would be sent again and again.
+    numbers = {name: value for name, value in fields.items() if type(value) in (int, float)}
+
     return NodeSection(
         health=_prepare_notice(health),
         color=color,
         warnings=tuple(map(_prepare_notice, warnings)),
-        sealers=_list_sealers(stats, is_running=is_running),
+        sealers=tuple(sealers),
         is_running=is_running,
         id=stats.id[:ID_DIGITS],
         name=sanitize_line(stats.name),
@@ -196,23 +204,8 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
         metrics=training.metrics if training else {},
-        numbers=_select_numbers(stats),
+        numbers=numbers,
     )
-
-
-def _list_sealers(stats: NodeStatistics, *, is_running: bool) -> tuple[SealerRow, ...]:
-    rows = []
-    for contact in stats.sealing.contacts:
-        state = describe_contact(contact, stats.id, is_running=is_running)
-        rows.append(SealerRow(id=contact.id[:ID_DIGITS], name=sanitize_line(contact.name), state=state))
-    return tuple(rows)
-
-
-def _select_numbers(stats: NodeStatistics) -> dict[str, float]:
-    """Return the numeric fields. They need no sanitizing, so a new one reaches the page without a change here."""
-    fields = msgspec.structs.asdict(stats)
-    del fields["time_s"]  # It always changes, so an idle node's section would be sent again and again.
-    return {name: value for name, value in fields.items() if type(value) in (int, float)}
 
 
 def _read_member_list(path: Path) -> State:

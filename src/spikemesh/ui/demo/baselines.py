@@ -22,8 +22,7 @@ from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import read_tensor_file
-from spikemesh.swarm.store import Store
+from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.ui.demo.swarm import NUM_SHARDS
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
@@ -47,12 +46,14 @@ def train_baselines(
     founder: RunFolder, corpus: Corpus, worker_tokens: Collection[int], *, seed: int, progress: Progress = SILENT
 ) -> Baselines:
     """Train both baselines for the run in `founder`. `worker_tokens` has each worker's merged tokens."""
-    run_config = TrainConfig.from_dict(founder.read_genesis().train)
+    genesis = founder.read_genesis()
+    run_config = TrainConfig.from_dict(genesis.train)
 
     def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
         """Train on `num_shards` of the workers' data shards, with one worker's batch size for each."""
         config = run_config.replace(batch_size=num_shards * run_config.batch_size)
-        model = _load_initial_model(founder)
+        tensors = read_initial_tensors(founder.path, genesis, [INITIAL_WEIGHTS_KEY])
+        model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
         runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
         optimizer = AdamW(model, config)
         step_tokens = config.batch_size * config.seq_len
@@ -67,11 +68,3 @@ def train_baselines(
         single_worker=train("single-worker", 1, max(worker_tokens)),
         centralized=train("centralized", NUM_SHARDS, sum(worker_tokens)),
     )
-
-
-def _load_initial_model(founder: RunFolder) -> SpikingLM:
-    """Build the run's model with its initial weights. The founder's node must not be running."""
-    genesis = founder.read_genesis()
-    with Store.open(founder.path, create=False) as store:
-        tensors = read_tensor_file(bytes(store.blobs.get(genesis.init_hash)))
-    return SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])

@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.ui.display.formatting import NO_VALUE, format_bpb, format_compact, format_log_time
+from spikemesh.ui.display.formatting import format_bpb, format_compact, format_log_time
 from spikemesh.ui.display.progress import LINE_PERIOD_S
 
 
@@ -66,7 +66,7 @@ def render_table(rows: Sequence[Row]) -> Table:
             Text(status.state, "green"),
             ProgressBar(total=1, completed=status.progress, width=12),
             f"{status.round}/{status.num_rounds}",
-            NO_VALUE if status.loss is None else format_bpb(status.loss),
+            "–" if status.loss is None else format_bpb(status.loss),
             format_compact(status.tokens_per_s),
             Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
         )

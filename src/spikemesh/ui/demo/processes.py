@@ -129,6 +129,9 @@ class LocalSwarm:
 
 def have_converged(statistics: list[NodeStatistics | None]) -> bool:
     """Return whether all workers have finished training, received the same updates and computed the same weights."""
-    known = [s for s in statistics if s is not None]
-    done = all(s.worker is not None and s.worker.state == "done" for s in known)
-    return len(known) == len(statistics) and done and len({(s.set_digest, s.digest) for s in known}) == 1
+    digests = set()
+    for node in statistics:
+        if node is None or node.worker is None or node.worker.state != "done":
+            return False
+        digests.add((node.set_digest, node.digest))
+    return len(digests) == 1

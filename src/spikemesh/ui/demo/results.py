@@ -112,7 +112,7 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
     encoded = results.encoded_bytes_per_parameter
     loss = format_bpb(results.loss_nats)
     bigram = format_bpb(results.bigram_loss_nats)
-    return [
+    rows = [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
         ("Training", f"{results.num_rounds} rounds, {tokens} tokens"),
         ("Wall time", format_duration(results.wall_s)),
@@ -120,21 +120,20 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
         ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),
         ("Update size", f"{encoded:.2f} bytes per parameter, {FP32_BYTES / encoded:.0f} times smaller than fp32"),
         ("Held-out loss", f"{loss} bits per byte (bpb); a bigram model has {bigram}"),
-        *(_describe_baselines(results.loss_nats, results.baselines) if results.baselines else []),
     ]
+    if results.baselines is None:
+        return rows
 
-
-def _describe_baselines(loss_nats: float, baselines: Baselines) -> list[tuple[str, str]]:
-    single = baselines.single_worker
-    centralized = baselines.centralized
-    rows = [
-        (label, f"{format_bpb(baseline.loss_nats)} bpb on {format_compact(baseline.num_tokens)} tokens, {setup}")
-        for label, baseline, setup in (
-            ("Single worker", single, "with one data shard"),
-            ("Centralized", centralized, "with four times the batch size"),
-        )
-    ]
-    if (gap_nats := single.loss_nats - centralized.loss_nats) > 0:
-        closed = format_percent((single.loss_nats - loss_nats) / gap_nats, 0)
+    single = results.baselines.single_worker
+    centralized = results.baselines.centralized
+    for label, baseline, setup in (
+        ("Single worker", single, "with one data shard"),
+        ("Centralized", centralized, "with four times the batch size"),
+    ):
+        tokens = format_compact(baseline.num_tokens)
+        rows.append((label, f"{format_bpb(baseline.loss_nats)} bpb on {tokens} tokens, {setup}"))
+    gap_nats = single.loss_nats - centralized.loss_nats
+    if gap_nats > 0:
+        closed = format_percent((single.loss_nats - results.loss_nats) / gap_nats, 0)
         rows.append(("Gap closed", f"{closed} of the way from the single worker to centralized"))
     return rows

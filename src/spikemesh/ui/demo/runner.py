@@ -74,7 +74,14 @@ def run_demo(
         results = _train(folder, options, preset, dashboard_url)
         _write_results(folder, results)
     if compare and results.baselines is None:
-        results = _compare(folder, options, results)
+        keep_freed_memory()
+        tokens = [worker.num_tokens for worker in results.workers]
+        with show_progress() as progress:
+            corpus = _load_corpus(options.data)
+            baselines = train_baselines(
+                RunFolder(folder / FOUNDER), corpus, tokens, seed=options.seed, progress=progress
+            )
+        results = msgspec.structs.replace(results, baselines=baselines)
         _write_results(folder, results)
     _print_results(folder, results)
 
@@ -124,16 +131,6 @@ def _train(folder: Path, options: DemoOptions, preset: str, dashboard_url: str |
     with show_progress() as progress:
         results = evaluate_demo(folder, corpus, seed=options.seed, progress=progress)
     return msgspec.structs.replace(results, wall_s=time.monotonic() - start_s)
-
-
-def _compare(folder: Path, options: DemoOptions, results: Results) -> Results:
-    """Train the baselines, and add them to the results."""
-    keep_freed_memory()
-    founder = RunFolder(folder / FOUNDER)
-    tokens = [worker.num_tokens for worker in results.workers]
-    with show_progress() as progress:
-        baselines = train_baselines(founder, _load_corpus(options.data), tokens, seed=options.seed, progress=progress)
-    return msgspec.structs.replace(results, baselines=baselines)
 
 
 def _load_corpus(data: str) -> Corpus:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from spikemesh.utils.units import nats_to_bits
 
-NO_VALUE = "–"
 BARS = "▁▂▃▄▅▆▇█"
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
@@ -39,8 +38,8 @@ def format_bpb(loss_nats: float) -> str:
     return f"{nats_to_bits(loss_nats):.3f}"
 
 
-def format_percent(fraction: float | None, decimals: int = 1) -> str:
-    return NO_VALUE if fraction is None else f"{100 * fraction:.{decimals}f} %"
+def format_percent(fraction: float, decimals: int = 1) -> str:
+    return f"{100 * fraction:.{decimals}f} %"
 
 
 def draw_sparkline(values: Sequence[float]) -> str:

@@ -126,8 +126,20 @@ def show_progress(*, hidden: bool = False) -> Iterator[Progress]:
 def show_progress_lines() -> Iterator[LineProgress]:
     """Show progress as lines on stderr during the block, even on a terminal."""
     lines = LineProgress(lambda line: print(line, file=sys.stderr, flush=True))  # noqa: T201
-    with _tick_in_background(lines):
+    stop = threading.Event()
+
+    def tick() -> None:
+        while not stop.wait(TICK_S):
+            lines.tick()
+
+    # With a thread, the lines appear on time even if one step takes minutes.
+    ticker = threading.Thread(target=tick, daemon=True)
+    ticker.start()
+    try:
         yield lines
+    finally:
+        stop.set()
+        ticker.join()
 
 
 @contextmanager
@@ -155,21 +167,3 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:
         yield BarProgress(display)
-
-
-@contextmanager
-def _tick_in_background(lines: LineProgress) -> Iterator[None]:
-    """Call `tick` from a thread, so that lines appear on time even if one step takes minutes."""
-    stop = threading.Event()
-
-    def tick() -> None:
-        while not stop.wait(TICK_S):
-            lines.tick()
-
-    ticker = threading.Thread(target=tick, daemon=True)
-    ticker.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        ticker.join()

@@ -96,9 +96,3 @@ def _escape_byte(byte: int) -> str:
 def _to_char(byte: int) -> str:
     """Return the byte as a printable ASCII character, or a dot."""
     return chr(byte) if 32 <= byte < 127 else "."
-
-
-def format_legend(*, plain: bool) -> str:
-    """Return a sentence that explains the raster's glyphs."""
-    glyphs = ASCII if plain else BLOCKS
-    return f"{glyphs[1:]} are small to large events, or 1 to 3 times the layer's mean rate if neurons share a column."

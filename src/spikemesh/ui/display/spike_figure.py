@@ -145,7 +145,12 @@ def _build_figure(trace: SpikeTrace) -> Figure:
     top = text_y + GAP
     for name, step in steps.items():
         _draw_spikes(axes, trace, name, step, top)
-        _draw_labels(axes, trace, name, step, top + heights[name] / 2)
+        # The population's name and size are on the left of its raster, and its spike rate is on the right.
+        middle = top + heights[name] / 2
+        size = trace.spikes[name].shape[1]
+        prefix = f"{len(range(0, size, step))} of " if step > 1 else ""
+        _draw_label(axes, middle, name.removeprefix("blocks."), f"{prefix}{size:,} neurons")
+        axes.text(_get_column_x(len(trace.text)) + 10, middle, f"{trace.rates[name]:.2f}", va="center")
         top += heights[name] + GAP
     return figure
 
@@ -211,13 +216,6 @@ def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float
                     path, fill=False, edgecolor=LIGHT["ink"], linewidth=0.75 * ROW_HEIGHT, capstyle="butt", alpha=alpha
                 )
             )
-
-
-def _draw_labels(axes: Axes, trace: SpikeTrace, name: str, step: int, y: float) -> None:
-    size = trace.spikes[name].shape[1]
-    prefix = f"{len(range(0, size, step))} of " if step > 1 else ""
-    _draw_label(axes, y, name.removeprefix("blocks."), f"{prefix}{size:,} neurons")
-    axes.text(_get_column_x(len(trace.text)) + 10, y, f"{trace.rates[name]:.2f}", va="center")
 
 
 def _draw_label(axes: Axes, y: float, title: str, subtitle: str) -> None:

@@ -21,14 +21,13 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
-from spikemesh.ui.cli.arguments import Subcommand
+from spikemesh.ui.cli.arguments import Subcommand, usage_errors
 from spikemesh.ui.cli.options import (
     FOLDER_ARGUMENT,
     JSON_OPTION,
     OUTDATED_OPTION,
     PREVIEW_OPTION,
     YES_OPTION,
-    parse_option,
 )
 from spikemesh.ui.cli.render.moderation import confirm_preview, describe_delivery, format_time_since, print_outcome
 from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
@@ -63,7 +62,8 @@ def invite(
     Example:
       spikemesh admin invite my-run alice
     """
-    name = parse_option(check_invite_name, name, "NAME")
+    with usage_errors("NAME"):
+        name = check_invite_name(name)
     run = RunFolder.open_existing(folder)
     from spikemesh.run.admin import commands
 

@@ -11,8 +11,8 @@ from spikemesh.errors import require_extras
 from spikemesh.run.config.node_config import to_toml
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore import points
-from spikemesh.ui.cli.arguments import refuse_options
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.units import quote_path
 
@@ -68,7 +68,8 @@ def config(
         return
     node_config = run.read_config()
     for name in unset or ():
-        node_config = parse_option(node_config.without_option, name, "--unset")
+        with usage_errors("--unset"):
+            node_config = node_config.without_option(name)
     if unset:
         run.write_config(node_config)
     for line in to_toml(node_config).splitlines():

@@ -46,27 +46,22 @@ def dashboard(
     """
     if report is None:
         refuse_options(context, ["sample", "force"], "applies only with --report")
-        _serve(context, folder, bind)
-    else:
-        refuse_options(context, ["bind"], "cannot be combined with --report")
-        _save_report(folder, report, with_sample=sample, force=force)
+        RunFolder.open_existing(folder)
+        url = start_dashboard(context, folder, bind)
+        print(f"dashboard {url}\nPress Ctrl-C to stop.", flush=True)
+        _wait_for_stop_signal()
+        return
 
-
-def _serve(context: typer.Context, folder: Path, bind: str | None) -> None:
-    RunFolder.open_existing(folder)
-    url = start_dashboard(context, folder, bind)
-    print(f"dashboard {url}\nPress Ctrl-C to stop.", flush=True)
-    _wait_for_stop_signal()
-
-
-def _save_report(folder: Path, out: Path, *, with_sample: bool, force: bool) -> None:
     from spikemesh.ui.dashboard import write_report
 
-    if out.suffix.lower() not in (".html", ".htm"):
-        raise typer.BadParameter(f"expected a name that ends in .html, got {escape_name(out)}", param_hint="--report")
-    require_new_file(out, force=force)
-    write_report(folder, out, with_sample=with_sample)
-    print(f"wrote {escape_name(out)}")
+    refuse_options(context, ["bind"], "cannot be combined with --report")
+    if report.suffix.lower() not in (".html", ".htm"):
+        raise typer.BadParameter(
+            f"expected a name that ends in .html, got {escape_name(report)}", param_hint="--report"
+        )
+    require_new_file(report, force=force)
+    write_report(folder, report, with_sample=sample)
+    print(f"wrote {escape_name(report)}")
 
 
 def _wait_for_stop_signal() -> None:

@@ -10,14 +10,8 @@ import typer
 from spikemesh.errors import DataError, require_extras
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset
 from spikemesh.run.config.parsing import MAX_SEED
-from spikemesh.ui.cli.options import (
-    DASHBOARD_BIND_HELP,
-    DATA_HELP,
-    PRESET_HELP,
-    complete_preset,
-    parse_option,
-    start_dashboard,
-)
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, DATA_HELP, PRESET_HELP, complete_preset, start_dashboard
 
 
 def demo(
@@ -67,7 +61,8 @@ def demo(
     folder = folder or Path("runs") / ("demo" if seed == 0 else f"demo-{seed}")
     url = None
     if fresh or not (folder / "demo.json").exists():  # Reject bad options before anything is deleted or written.
-        parse_option(load_preset, preset, "--preset")
+        with usage_errors("--preset"):
+            load_preset(preset)
         url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
     try:
         run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, compare=compare, dashboard_url=url)

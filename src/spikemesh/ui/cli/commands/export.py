@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -21,11 +20,6 @@ if TYPE_CHECKING:
     from spikemesh.run.folder import RunFolder
 
 
-class Format(StrEnum):
-    SAFETENSORS = "safetensors"
-    HF = "hf"
-
-
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
     out: Annotated[
@@ -33,12 +27,12 @@ def export(
         typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf or a LoRA adapter."),
     ],
     file_format: Annotated[
-        Format,
+        Literal["safetensors", "hf"],
         typer.Option(
             "--format",
             help="`safetensors`: a model file. `hf`: a folder that Hugging Face transformers loads without spikemesh.",
         ),
-    ] = Format.SAFETENSORS,
+    ] = "safetensors",
     quantize: Annotated[
         Quantization, typer.Option(help="Store the weights in 8 or 4 bits, with one scale per neuron, not in float32.")
     ] = Quantization.NONE,
@@ -67,24 +61,24 @@ def export(
       spikemesh export my-run -o model-int8.safetensors --quantize int8
       spikemesh export my-run -o my-model --format hf --data test.txt
     """
-    if quantize is not Quantization.NONE and (dense or file_format is not Format.SAFETENSORS):
+    if quantize is not Quantization.NONE and (dense or file_format != "safetensors"):
         raise typer.BadParameter("dense files and Hugging Face folders are always float32", param_hint="--quantize")
-    if dense and file_format is not Format.SAFETENSORS:
+    if dense and file_format != "safetensors":
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
-    if data is not None and file_format is not Format.HF:
+    if data is not None and file_format != "hf":
         raise typer.BadParameter("applies only to --format hf", param_hint="--data")
     if (get_run_folder(source) / "genesis.msgpack").exists():
         from spikemesh.run.folder import RunFolder
 
         folder = RunFolder.open_existing(get_run_folder(source))
         if folder.read_genesis().architecture != ARCHITECTURE:
-            if file_format is not Format.SAFETENSORS or quantize is not Quantization.NONE:
+            if file_format != "safetensors" or quantize is not Quantization.NONE:
                 raise typer.BadParameter(
                     f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
                     "Omit --format and --quantize"
                 )
             return _export_attached(folder, source, out, force=force)
-    if file_format is Format.HF:
+    if file_format == "hf":
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
     require_new_file(out, force=force)

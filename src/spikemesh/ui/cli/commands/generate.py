@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import shutil
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -21,7 +22,9 @@ from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import MODEL_HELP, QUANTIZE_OPTION, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import print_json
+from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import sanitize_text
+from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 
 if TYPE_CHECKING:
@@ -114,8 +117,6 @@ def generate(
     """
     if watch:
         refuse_options(context, ["prompts", "stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
-        from spikemesh.ui.cli.render.spikes import print_spikes, save_spikes
-
         if out is None:
             refuse_options(context, ["force"], "applies only with --out/-o")
         else:
@@ -126,9 +127,12 @@ def generate(
             source, encode_prompt(prompt, source), num_bytes, quantize, temperature=temperature, seed=seed
         )
         if out is None:
-            print_spikes(trace)
+            _print_spikes(trace)
         else:
-            save_spikes(trace, out)
+            from spikemesh.ui.display.spike_figure import SpikeFigure  # Needs matplotlib, which is optional.
+
+            write_file_atomic(out, SpikeFigure(trace).render(out.suffix))
+            print(f"{out}: {len(trace.text)} bytes of text, from a model with {len(trace.spikes)} layers of neurons.")
         return
 
     refuse_options(context, ["out", "force"], "applies only with --watch")
@@ -177,6 +181,18 @@ def _record_spikes(
             weight_format=quantize.weight_format,
             progress=progress,
         )
+
+
+def _print_spikes(trace: SpikeTrace) -> None:
+    """Print the text, then one line of spikes for each of its bytes, and a legend."""
+    from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
+
+    plain = not can_print(BLOCKS)
+    print(sanitize_text(trace.text.decode(errors="replace")), end="\n\n")
+    for line in render_raster(trace, shutil.get_terminal_size().columns, plain=plain):
+        print(line)
+    shades = (ASCII if plain else BLOCKS)[1:]
+    print(f"\n{shades} are small to large events, or 1 to 3 times the layer's mean rate if neurons share a column.")
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -25,11 +24,10 @@ from spikemesh.ui.cli.options import (
     SET_OPTION,
     complete_preset,
     parse_bucket_urls,
-    parse_option,
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_name, format_model_size
+from spikemesh.ui.cli.render.text import escape_lines, escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import quote_path
 
@@ -121,14 +119,19 @@ def init(
       spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init --show nano > my-preset.toml
     """
-    set_values = parse_option(parse_overrides, assignments or (), "--set")
-    overrides = parse_option(partial(with_rounds, set_values), rounds, "--rounds")
+    with usage_errors("--set"):
+        set_values = parse_overrides(assignments or ())
+    with usage_errors("--rounds"):
+        overrides = with_rounds(set_values, rounds)
     if show is not None:
-        print(parse_option(partial(format_preset, overrides=overrides), show), end="")
+        with usage_errors():
+            preset_toml = format_preset(show, overrides=overrides)
+        print(preset_toml, end="")
         return
     if folder is None:
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
-    name = parse_option(check_run_name, name, "--name")
+    with usage_errors("--name"):
+        name = check_run_name(name)
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.lm.create import RunRequest, create_requested_run
@@ -161,8 +164,7 @@ def init(
 
 
 def _print_dataset(corpus: Corpus) -> None:
-    text = str(describe_dataset(corpus))
-    print("\n".join(map(escape_name, text.split("\n"))))
+    print(escape_lines(str(describe_dataset(corpus))))
 
 
 def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:

@@ -11,7 +11,8 @@ import typer
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, parse_option
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 
 
 def pause(
@@ -31,7 +32,8 @@ def pause(
     Example:
       spikemesh pause my-run --for 2h
     """
-    for_s = None if duration is None else parse_option(parse_duration, duration, "--for")
+    with usage_errors("--for"):
+        for_s = None if duration is None else parse_duration(duration)
     run = RunFolder.open_existing(folder)
     now_s = time.time()
     request = Pause(since_s=now_s, for_s=for_s)

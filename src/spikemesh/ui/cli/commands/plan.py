@@ -12,7 +12,8 @@ import typer
 
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
-from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset, parse_option
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
 from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
 from spikemesh.utils.units import format_bytes, format_count, format_duration
@@ -65,8 +66,10 @@ def plan(
     """
     from spikemesh.lm.planner import Scenario, plan_run
 
-    overrides = parse_option(parse_overrides, assignments or (), "--set")
-    configs = parse_option(partial(load_preset, overrides=overrides), preset)
+    with usage_errors("--set"):
+        overrides = parse_overrides(assignments or ())
+    with usage_errors():
+        configs = load_preset(preset, overrides=overrides)
     scenario = Scenario(
         num_workers=workers,
         mbit=mbit,

@@ -13,13 +13,7 @@ import msgspec
 
 from spikemesh.errors import TicketError
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
-from spikemesh.run.monitor.statistics import (
-    DatasetStatistics,
-    NodeStatistics,
-    PeerStatistics,
-    WorkerStatistics,
-    read_statistics,
-)
+from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
@@ -27,14 +21,7 @@ from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import (
-    LossUnit,
-    format_bytes,
-    format_count,
-    format_duration,
-    nats_to_bits,
-    quote_path,
-)
+from spikemesh.utils.units import LossUnit, format_bytes, format_count, format_duration, nats_to_bits, quote_path
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
@@ -81,8 +68,13 @@ def status(
         print_json(fields | msgspec.to_builtins(statistics))
         return
     print(f"{escape_name(folder)}: {describe_state(age_s, is_running=is_running)}")
+    columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
+    next_line = "\n" + " " * NAME_COLUMNS
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
-        print(_format_row(name, text))
+        lines = []
+        for paragraph in text.split("\n"):
+            lines += textwrap.wrap(escape_name(paragraph), columns) or [""]
+        print(name.ljust(NAME_COLUMNS) + next_line.join(lines))
     for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
 
@@ -96,24 +88,13 @@ def describe_state(age_s: float, *, is_running: bool) -> str:
     return "running"
 
 
-def _format_row(name: str, text: str) -> str:
-    columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
-    lines = []
-    for paragraph in text.split("\n"):
-        lines += textwrap.wrap(escape_name(paragraph), columns) or [""]
-    next_line = "\n" + " " * NAME_COLUMNS
-    return name.ljust(NAME_COLUMNS) + next_line.join(lines)
-
-
 def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
     """Yield the `(label, text)` rows of the output. `age_s` is the time since `stats` was saved."""
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
-    yield from _build_swarm_rows(stats, age_s)
-    yield from _build_sealer_rows(stats, is_running=is_running)
-    yield from _build_unmerged_rows(stats)
+    yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
     for notice in find_notices(stats, is_running=is_running):
         yield notice.level, str(notice)
     yield from _build_resource_rows(stats)
@@ -122,7 +103,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
         yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
 
 
-def _build_swarm_rows(stats: NodeStatistics, age_s: float) -> Iterator[tuple[str, str]]:
+def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
+    """Yield the rows about workers, peers and sealers, and about updates that are not in the merged model."""
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers}
     names[stats.id] = "you"
     num_workers = format_count(stats.num_workers, "worker")
@@ -134,39 +116,49 @@ def _build_swarm_rows(stats: NodeStatistics, age_s: float) -> Iterator[tuple[str
             share = format_percent(worker.num_updates / stats.num_updates, 0)
             shares.append(f"{name} {share}")
         yield "", ", ".join(shares)
+
     yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
-        yield "", _describe_peer(peer, names[peer.id], age_s)
+        if peer.num_records_behind is None:
+            sync_state = "had different records"
+        elif peer.num_records_behind:
+            sync_state = f"was {format_count(peer.num_records_behind, 'record')} behind"
+        else:
+            sync_state = "was in sync"
+        age = format_duration(peer.since_last_seen_s + age_s)
+        route = "" if peer.route is None else f", {peer.route}"
+        yield "", f"{names[peer.id]}, {peer.version or 'unknown version'}{route}: {sync_state} {age} ago"
 
-
-def _build_sealer_rows(stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
     for index, contact in enumerate(stats.sealing.contacts):
         label = "sealers" if index == 0 else ""
         name = f"{contact.id[:10]} {contact.name}".strip()
         state = describe_contact(contact, stats.id, is_running=is_running)
         yield label, f"{name}: {state}" if state else name
 
+    if stats.retracted_updates:
+        updates = format_names([update[:10] for update in stats.retracted_updates])
+        yield "retracted", f"your updates {updates}"
+    if stats.signers_missing_deltas:
+        signers = format_names([key[:10] for key in stats.signers_missing_deltas])
+        yield "waiting", f"for updates by {signers}. No reachable peer has them"
+
 
 def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     limit = f" (at most {stats.max_mbit:g} Mbit/s)" if stats.max_mbit else ""
     yield "traffic", f"{format_bytes(stats.sent_bytes)} sent{limit}, {format_bytes(stats.received_bytes)} received"
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
-    yield from _build_budget_rows(stats)
+    free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
+    total = format_bytes(stats.budget_bytes)
+    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (`join --keep-gb`)"
+    if stats.reversible_since_s is not None:
+        age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
+        is_all = stats.num_reversible >= stats.num_updates
+        reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
+        yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
     for bucket in stats.buckets:
         counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
         error = f"; {bucket.error}" if bucket.error else ""
         yield "bucket", f"{bucket.url}: {counts}{error}"
-
-
-def _describe_peer(peer: PeerStatistics, name: str, age_s: float) -> str:
-    if peer.num_records_behind is None:
-        sync_state = "had different records"
-    else:
-        behind = peer.num_records_behind
-        sync_state = f"was {format_count(behind, 'record')} behind" if behind else "was in sync"
-    age = format_duration(peer.since_last_seen_s + age_s)
-    route = "" if peer.route is None else f", {peer.route}"
-    return f"{name}, {peer.version or 'unknown version'}{route}: {sync_state} {age} ago"
 
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:
@@ -185,9 +177,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         if worker.held_out_loss is not None and not has_loss_curve:
             yield "merged model", f"held-out loss {stats.loss_unit.format(worker.held_out_loss)}"
     if stats.dataset is not None and stats.dataset.num_steps:
-        yield "dataset", _describe_dataset(stats.dataset)
-        if stats.dataset.loss_curve_nats:
-            yield "merged model", _describe_loss_curve(stats.dataset)
+        yield from _build_dataset_rows(stats.dataset)
     if worker is not None and worker.state == "done":
         path = quote_path(folder)
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
@@ -204,39 +194,14 @@ def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: 
     return f"{state}round {worker.round}{total}{speed}{loss}"
 
 
-def _describe_loss_curve(dataset: DatasetStatistics) -> str:
-    losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
-    summary = f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}"
-    curve = draw_sparkline(losses)
-    return f"{summary}\n{curve}" if can_print(curve) else summary
-
-
-def _describe_dataset(dataset: DatasetStatistics) -> str:
+def _build_dataset_rows(dataset: DatasetStatistics) -> Iterator[tuple[str, str]]:
     shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
     source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
     coverage = format_percent(dataset.coverage, 0)
     epochs = dataset.num_tokens / dataset.num_bytes
-    return f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
-
-
-def _build_budget_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
-    free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
-    total = format_bytes(stats.budget_bytes)
-    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (`join --keep-gb`)"
-    if stats.reversible_since_s is not None:
-        age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
-        is_all = stats.num_reversible >= stats.num_updates
-        reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
-        yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
-
-
-def _build_unmerged_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
-    """Yield a row for each kind of update that is not in the merged model."""
-    if stats.retracted_updates:
-        yield "retracted", f"your updates {_format_ids(stats.retracted_updates)}"
-    if stats.signers_missing_deltas:
-        yield "waiting", f"for updates by {_format_ids(stats.signers_missing_deltas)}. No reachable peer has them"
-
-
-def _format_ids(ids: tuple[str, ...]) -> str:
-    return format_names([digits[:10] for digits in ids])
+    yield "dataset", f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
+    if dataset.loss_curve_nats:
+        losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
+        summary = f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}"
+        curve = draw_sparkline(losses)
+        yield "merged model", f"{summary}\n{curve}" if can_print(curve) else summary

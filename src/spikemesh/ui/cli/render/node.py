@@ -15,7 +15,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.monitor.event_log import encode_event
 from spikemesh.swarm.events import Listener
-from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.ui.cli.render.text import escape_lines, escape_name
 from spikemesh.utils.units import quote_path
 
 CLEAR_LINE = "\r\x1b[K"
@@ -25,7 +25,7 @@ REFRESH_S = 1.0
 
 
 class StatusLine:
-    """A status line that stays below all other output. It is thread-safe."""
+    """The terminal's last line, which is redrawn in place while notices are printed above it. It is thread-safe."""
 
     def __init__(self, write: Callable[[str], None], num_columns: Callable[[], int]) -> None:
         self._write = write
@@ -133,7 +133,7 @@ def describe_ticket(folder: RunFolder) -> str:
 
 
 def _format_event(event: Notice, folder: RunFolder) -> str:
-    text = "\n".join(map(escape_name, str(event).split("\n")))
+    text = escape_lines(str(event))
     return f"{text}\n{describe_ticket(folder)}" if event.code == Code.NODE_STARTED else text
 
 

@@ -18,6 +18,11 @@ def escape_name(name: str | Path) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
 
 
+def escape_lines(text: str) -> str:
+    """Escape like `escape_name`, but keep the line breaks."""
+    return "\n".join(map(escape_name, text.split("\n")))
+
+
 def format_names(names: Collection[str]) -> str:
     """List the first few names and count the rest, as in `a, b, c, d, e and 3 more`."""
     more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""

@@ -20,7 +20,8 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError, require_extras
 from spikemesh.lm.presets import Preset, load_preset
-from spikemesh.ui.cli.options import Device, Precision, parse_option
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import Device, Precision
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.hardware import detect_hardware, get_device_name
@@ -76,7 +77,8 @@ def run_benchmark(
 ) -> None:
     """Run the comparisons and the measurements, and print their results. Then fail if any part has failed."""
     require_extras("train")
-    configs = parse_option(load_preset, preset, "--preset")
+    with usage_errors("--preset"):
+        configs = load_preset(preset)
     report = _Report(as_json=as_json)
     report.add("preset", f"{preset}: {configs.model.layout.describe_size()}", preset)
     report.show("batch", f"{configs.train.batch_size} x {configs.train.seq_len} bytes")
@@ -137,13 +139,13 @@ def _choose_plans(
             configs.model,
             configs.train,
             device=device_type,
-            precision=precision.value,
+            precision=precision,
             micro_batch=micro_batch,
             is_worker=False,
             allow_fused=allow_fused,
         )
 
-    device_type = select_device(device.value, configs.model.layout)
+    device_type = select_device(device, configs.model.layout)
     report.add("device", get_device_name(device_type))
     if device_type == "cuda":
         major, minor = torch.cuda.get_device_capability()

@@ -17,7 +17,7 @@ from rich.text import Text
 from spikemesh.errors import StoreError, TicketError
 from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.arguments import refuse_options
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
 from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
@@ -34,7 +34,6 @@ from spikemesh.ui.cli.options import (
     Precision,
     complete_preset,
     parse_bucket_urls,
-    parse_option,
     parse_relays,
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
@@ -72,8 +71,8 @@ def doctor(
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
     preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "25m",
-    device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = Device.AUTO,
-    precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = Precision.AUTO,
+    device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = "auto",
+    precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = "auto",
     micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
     steps: Annotated[int, _bench_option(min=1, max=1 << 20, help="Training steps to time.")] = 5,
 ) -> None:
@@ -100,7 +99,8 @@ def doctor(
         return
     refuse_options(context, ["preset", "device", "precision", "micro_batch", "steps"], "applies only with --bench")
     if bind:
-        bind = parse_option(check_bind, bind, "--bind")
+        with usage_errors("--bind"):
+            bind = check_bind(bind)
     if run is None:
         refuse_options(context, ["bucket"], "applies only with a ticket or a node's folder")
     options: dict[str, object] = {"bucket": parse_bucket_urls(bucket)}

@@ -14,6 +14,8 @@ State = Literal["ok", "note", "error"]
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one check.
 
+    This is not a `Notice`, because it also reports checks that pass, and because it carries an exit code.
+
     Attributes:
         name: What was checked, such as "disk".
         state: The severity. Only "error" prevents the node from joining.
@@ -33,7 +35,7 @@ def ok(name: str, message: str) -> Finding:
     return Finding(name=name, state="ok", message=message)
 
 
-def note(name: str, message: str, hint: str) -> Finding:
+def note(name: str, message: str, hint: str = "") -> Finding:
     return Finding(name=name, state="note", message=message, hint=hint)
 
 

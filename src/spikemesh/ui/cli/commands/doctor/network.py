@@ -26,7 +26,7 @@ from spikemesh.errors import (
 )
 from spikemesh.swarm.codec import GenesisReply, GetGenesis
 from spikemesh.swarm.sync.rpc import call_peer
-from spikemesh.swarm.transport import PeerAddress, Route, Transport
+from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ DIRECT_PATH_WAIT_S = 2.0
 """A connection often starts through a relay. It gets this long to find a direct path."""
 
 MAX_PROBED_PEERS = 16
-FORBIDDEN = frozenset((errno.EPERM, errno.EACCES))
+OTHER_PROTOCOL = "it uses an incompatible version of the spikemesh protocol"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,16 +61,6 @@ class Contacts:
     relay: str = ""
     """The node's option `relay`."""
     has_run: bool = False
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProbeResult:
-    """The result of contacting one peer or bucket. `problem` is None if it responded and has the run."""
-
-    name: str
-    problem: str | None
-    has_other_protocol: bool = False
-    route: Route | None = None
 
 
 class _Address(NamedTuple):
@@ -139,28 +129,21 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
         try:
             probe.bind((requested.host, port))
         except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                return _report_port_in_use(port, is_running=is_running, is_requested=bool(requested.port))
-            return problem(
-                "socket",
-                TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"),
-                "Set --bind to an address of this machine, such as 0.0.0.0:0. A fixed port must be above 1023.",
-            )
-    return ok("socket", f"a UDP socket can be bound to {bind}")
+            if error.errno != errno.EADDRINUSE:
+                hint = "Set --bind to an address of this machine, such as 0.0.0.0:0. A fixed port must be above 1023."
+                return problem("socket", TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"), hint)
+        else:
+            return ok("socket", f"a UDP socket can be bound to {bind}")
 
-
-def _report_port_in_use(port: int, *, is_running: bool, is_requested: bool) -> Finding:
-    """Report a busy port. This is an error only if the user chose the port. If not, the node picks a free port."""
+    # The port is busy. This is an error only if the user chose the port. If not, the node picks a free one.
     if is_running:
         return ok("socket", f"UDP port {port} is in use, and this folder's node is running")
     message = f"UDP port {port} is in use by another program"
-    if is_requested:
-        return problem(
-            "socket", TransportError(message), "Stop that program, or set another port in --bind (0 picks a free one)."
-        )
-    return note(
-        "socket", message, "The node will pick another port, so its earlier tickets will work only through a relay."
-    )
+    if requested.port:
+        hint = "Stop that program, or set another port in --bind (0 picks a free one)."
+        return problem("socket", TransportError(message), hint)
+    hint = "The node will pick another port, so its earlier tickets will work only through a relay."
+    return note("socket", message, hint)
 
 
 def check_nat(hosts: Iterable[str], *, has_relays: bool = False) -> Finding:
@@ -198,43 +181,67 @@ async def _check_relays(transport: P2PTransport, relays: Relays) -> list[Finding
 
 
 async def _check_contacts(transport: Transport, contacts: Contacts, relays: Relays) -> list[Finding]:
+    """Return a finding for each peer and bucket, and a summary.
+
+    One reachable contact is enough to join, so a contact that fails is only a note.
+    """
     if contacts.run_id is None:
         return []
-    results = await asyncio.gather(
+    if not contacts.peers and not contacts.buckets:
+        if contacts.has_run:
+            return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
+        error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
+        hint = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
+        return [problem("peers", error, hint)]
+
+    findings = await asyncio.gather(
         *(_probe_peer(transport, peer, contacts.run_id, relays) for peer in contacts.peers[:MAX_PROBED_PEERS]),
         *(_probe_bucket(url, contacts.run_id) for url in contacts.buckets),
     )
-    return report_peers(results, contacts)
+    num_reached = sum(finding.state == "ok" for finding in findings)
+    if num_reached:
+        return [*findings, ok("peers", f"{num_reached} of {len(findings)} reachable")]
+
+    if any(finding.message == OTHER_PROTOCOL for finding in findings):
+        hint = "Install the version of spikemesh that the run uses."
+    elif contacts.peers:
+        hint = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
+    else:
+        hint = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
+    summary = f"none of {len(findings)} known peers and buckets is reachable"
+    if contacts.has_run:
+        return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", hint)]
+    return [*findings, problem("peers", PeerUnreachable(summary), hint)]
 
 
-async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, relays: Relays) -> ProbeResult:
+async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, relays: Relays) -> Finding:
     name = f"peer {peer.id.hex()[:8]}"
     try:
         await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
     except PeerRefused as error:
-        return ProbeResult(name=name, problem=None if error.reason == "starting" else str(error))
+        return ok(name, "is reachable and has the run") if error.reason == "starting" else note(name, str(error))
     except InvalidData as error:
-        return ProbeResult(name=name, problem=f"it uses an incompatible version: {error}")
+        return note(name, f"it uses an incompatible version: {error}")
     except OtherProtocol:
-        reason = "it uses an incompatible version of the spikemesh protocol"
-        return ProbeResult(name=name, problem=reason, has_other_protocol=True)
+        return note(name, OTHER_PROTOCOL)
     except PeerUnreachable:
-        return ProbeResult(name=name, problem=_explain_no_reply(peer, has_relays=bool(relays.urls)))
+        return note(name, _explain_no_reply(peer, has_relays=bool(relays.urls)))
     route = transport.statistics().routes.get(peer.id)
     if route != "direct":
         await asyncio.sleep(DIRECT_PATH_WAIT_S)
         route = transport.statistics().routes.get(peer.id, route)
-    return ProbeResult(name=name, problem=None, route=route)
+    how = "" if route is None else f" ({route})"
+    return ok(name, f"is reachable{how} and has the run")
 
 
-async def _probe_bucket(url: str, run_id: bytes) -> ProbeResult:
+async def _probe_bucket(url: str, run_id: bytes) -> Finding:
     from spikemesh.run.startup import open_bucket
 
     try:
         await open_bucket(url, run_id).fetch_genesis(run_id)
     except (TransportError, InvalidData) as error:
-        return ProbeResult(name=f"bucket {url}", problem=str(error))
-    return ProbeResult(name=f"bucket {url}", problem=None)
+        return note(f"bucket {url}", str(error))
+    return ok(f"bucket {url}", "is reachable and has the run")
 
 
 def _explain_no_reply(peer: PeerAddress, *, has_relays: bool) -> str:
@@ -261,39 +268,9 @@ def _find_send_error(address: str) -> str | None:
         with target.open_socket() as probe:
             probe.sendto(b"", target)
     except OSError as error:
-        if error.errno in FORBIDDEN:
+        if error.errno in (errno.EPERM, errno.EACCES):
             return "a firewall on this machine blocks UDP to that address"
         if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN):
             return "this machine has no route to that address. Check the network connection"
         return f"this machine cannot send to that address ({error.strerror})"
     return None
-
-
-def report_peers(results: Sequence[ProbeResult], contacts: Contacts) -> list[Finding]:
-    """Return a finding for each peer and bucket, and a summary. One reachable contact is enough to join."""
-    num_reached = sum(result.problem is None for result in results)
-    findings = []
-    for result in results:
-        if result.problem is None:
-            route = "" if result.route is None else f" ({result.route})"
-            findings.append(ok(result.name, f"is reachable{route} and has the run"))
-        else:  # This is only a note, because another contact may work.
-            findings.append(note(result.name, result.problem, ""))
-
-    if not results and not contacts.has_run:
-        error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
-        hint = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
-        return [problem("peers", error, hint)]
-    if not results:
-        return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
-    if num_reached:
-        return [*findings, ok("peers", f"{num_reached} of {len(results)} reachable")]
-    hint = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
-    if not contacts.peers:
-        hint = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
-    if any(result.has_other_protocol for result in results):
-        hint = "Install the version of spikemesh that the run uses."
-    summary = f"none of {len(results)} known peers and buckets is reachable"
-    if contacts.has_run:
-        return [*findings, note("peers", f"{summary}. The node can still train alone and accept connections", hint)]
-    return [*findings, problem("peers", PeerUnreachable(summary), hint)]
