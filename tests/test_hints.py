@@ -55,20 +55,26 @@ def find_bad_names(source: str, subcommand: str) -> Iterator[str]:
     yield from (f"[{extra}]" for extra in re.findall(r"\w+", str(extras)) if extra not in EXTRAS)
 
 
-def get_subcommand(path: Path) -> str:
-    """Return the subcommand that the module at `path` implements, or "" if there is none."""
+def split_by_subcommand(path: Path) -> Iterator[tuple[str, str]]:
+    """Yield the parts of the module at `path`, each with the subcommand that it implements, or "" if there is none."""
+    source = path.read_text()
     if path.is_relative_to(PACKAGE / "checkpoint"):
-        return "merge"
-    if not path.is_relative_to(COMMANDS) or path.stem == "__init__":
-        return ""
-    parts = path.relative_to(COMMANDS).with_suffix("").parts
-    return " ".join(parts) if parts[0] == "admin" else parts[0]
+        yield source, "merge"
+    elif not path.is_relative_to(COMMANDS) or path.stem == "__init__":
+        yield source, ""
+    elif path.stem == "admin":
+        header, *commands = re.split(r"@admin\.command.*\n", source)
+        yield header, ""
+        for command in commands:
+            yield command, f"admin {command.removeprefix('def ').partition('(')[0]}"
+    else:
+        yield source, path.relative_to(COMMANDS).with_suffix("").parts[0]
 
 
 def test_recommended_names_exist() -> None:
     problems = {}
     for path in PACKAGE.rglob("*.py"):
-        if found := sorted(set(find_bad_names(path.read_text(), get_subcommand(path)))):
+        if found := sorted({name for part in split_by_subcommand(path) for name in find_bad_names(*part)}):
             problems[str(path.relative_to(PACKAGE))] = found
     assert problems == {}
 
