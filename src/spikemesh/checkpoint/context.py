@@ -1,4 +1,7 @@
-"""Keep the files of one merge open, and carry the settings that every step needs, such as the progress display."""
+"""Keep the files of one merge open, and carry the settings that every step needs, such as the progress display.
+
+`merge`, `preview` and `verify` each create one context, and pass it to the functions in `plan`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class MergeContext(ExitStack):
 
     Args:
         num_threads: Number of threads. None chooses a number based on the available cores.
-        converter: Converts the sources of the merge before it is planned.
+        converter: Before the merge is planned, converts files that cannot be merged as stored, such as quantized ones.
     """
 
     def __init__(self, progress: Progress, num_threads: int | None, converter: Converter) -> None:
@@ -35,7 +38,7 @@ class MergeContext(ExitStack):
         return self.enter_context(closing(open_checkpoint(path)))
 
     def compute_hash(self, checkpoint: Checkpoint, function: HashFunction = CONTENT) -> str:
-        """Read all tensors of a checkpoint, and return their hash."""
+        """Read all tensors of a checkpoint, and return their hash, by default the one that identifies it in a merge."""
         tree = TreeHash(checkpoint.tensors, function)
         read_chunks(checkpoint, lambda t, start, data: tree.add(t.name, start, data), self.progress, self.num_threads)
         return tree.hexdigest()

@@ -3,6 +3,9 @@
 A compact spikemesh model file is such a checkpoint: its values may be quantized, and their positions in the weight
 matrices follow from its config. This subpackage does not depend on any model, so `spikemesh.merge` supplies a
 `Converter`. Without one, compact files are refused.
+
+The *sources* of a merge are the checkpoints that it combines, and the *base* is the model that they were fine-tuned
+from. The *mask* file marks the elements at which the default method must not skip zeros.
 """
 
 from __future__ import annotations
@@ -20,12 +23,15 @@ class Conversion:
     """The result of a `Converter`."""
 
     checkpoints: Sequence[Checkpoint]
-    """What to merge in place of each checkpoint. A converted tensor must be a `TensorView`."""
+    """What to merge in place of each checkpoint.
+
+    A converted tensor must be a `TensorView`, so that the merge still hashes the stored tensor to identify the file.
+    """
     metadata: Mapping[str, str | None] = field(default_factory=dict)
     """Changes to the output's metadata. None removes an entry."""
     warnings: tuple[str, ...] = ()
     make_index: Callable[[Sequence[TensorInfo]], TensorView | None] | None = None
-    """Given the output's tensors, returns one more that describes their layout, or None. It is written as it is."""
+    """Given the output's tensors, returns one more to write unchanged, or None. The C runtime needs such an index."""
 
 
 Converter = Callable[[Sequence[Checkpoint], Checkpoint | None], Conversion]

@@ -3,6 +3,9 @@
 The merge kernel (`spikemesh.kernels.combine`) computes exact weighted combinations of finite floats. Like the kernel,
 these helpers take tensor data as raw bytes together with a dtype. Arguments named `values` hold one array of bytes per
 input checkpoint, and all of those arrays cover the same range of the same tensor.
+
+NumPy has no BF16 or FP8, so the helpers mostly view floats as unsigned integers. The top bit is the sign. Without it,
+the integers are ordered like the magnitudes, with infinity and then NaN above all finite values.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ def upcast(data: Bytes, dtype: DType, out_dtype: DType) -> Bytes:
     if dtype == out_dtype:
         return data
     if dtype.name == "BF16":
+        # A bfloat16 is the upper half of a float32.
         floats = (data.view("<u2").astype("<u4") << 16).view("<f4")
     elif dtype.size_bytes == 1:
         floats = _build_fp8_table(dtype)[data]
@@ -54,6 +58,8 @@ def upcast(data: Bytes, dtype: DType, out_dtype: DType) -> Bytes:
 def _build_fp8_table(dtype: DType) -> npt.NDArray[np.float32]:
     """Return the float32 value of each of the 256 bit patterns of an FP8 dtype."""
     codes = np.arange(256, dtype=np.uint8)
+    # The kernel's mean of one input is a cast, here to 256 floats of 4 bytes. It leaves NaN and infinity undefined and
+    # writes every zero as +0, so these are set afterward. 0x80 is the sign bit.
     values = np.empty(1024, np.uint8)
     combine(Method.MEAN, [codes], dtype=dtype, out=values, out_dtype=ALL_DTYPES["F32"], weights=[1])
     floats = values.view("<f4").copy()

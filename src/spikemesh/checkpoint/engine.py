@@ -1,12 +1,15 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
-A *sink* receives the output bytes, for example to write them to a file. Besides its inputs, a merge can read a base and
-a *mask* file. The default merge method skips an input's value if the value is zero. With a base, it instead skips
-values that equal the base's value. The mask marks the elements at which no value is skipped.
+A *sink* receives the output bytes. `merge` passes one that writes them, and `verify` one that compares them with a
+file. The work is split into *tiles*, which are consecutive ranges of a flattened tensor. Each thread holds one tile per
+input, so memory use does not depend on the size of the model.
 
-The engine also computes the content hash of each file that it reads, for the output's recipe.
+Besides its inputs, a merge can read a *base*, from which the inputs were fine-tuned, and a *mask* file. The default
+merge method skips an input's value if the value is zero. With a base, it instead skips values that equal the base's
+value. The mask marks the elements at which no value is skipped.
 
-Each thread holds one tile per input, so memory use does not depend on the size of the model.
+The engine also computes the *content hash* of each file, a hash of its tensors. The output's metadata names the files
+by these hashes, so that the merge can be repeated.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ Threads call it concurrently and in any order. `data` is valid only during the c
 """
 
 OUTPUT_SLOT = -3
-"""The slot of a thread's output buffer (see `Buffers`). The slot for reading a file is that file's index."""
+"""The key of a thread's output buffer. Read buffers use the file's index: -1 for the base, -2 for the mask."""
 
 
 class Engine:
@@ -58,7 +61,9 @@ class Engine:
     Attributes:
         checksum: The checksum of the output. Like the counters, it is complete after `run`.
         nonzero: Per floating-point tensor, the number of nonzero elements.
-        underflows: This counter, `non_finite` and `integer_conflicts` are described in `MergeReport`.
+        underflows: Per tensor, the number of values that rounded to zero in the output dtype.
+        non_finite: Per tensor, the number of NaN and infinite values in the output.
+        integer_conflicts: Per integer or boolean tensor, the number of elements that differed between the inputs.
     """
 
     def __init__(
@@ -92,7 +97,7 @@ class Engine:
             InvalidData: If a file has changed since the merge was prepared. An error in any thread is re-raised too.
         """
         prepared = self._prepared
-        # A view is read in addition to its stored tensor, and can be far larger.
+        # A view, such as a dequantized tensor, is read in addition to its stored tensor, and can be far larger.
         views = [t for tensor in prepared.plan.tensors for t in tensor.operands if isinstance(t, TensorView)]
         self._progress.begin(label, prepared.input_bytes + sum(view.size_bytes for view in views))
         parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
@@ -157,6 +162,7 @@ class Engine:
         if dtype == out_dtype:
             out[:] = data
         else:
+            # The mean of one input is a cast. Each `first_` field is an index in the tile, or negative for none.
             counts = combine(Method.MEAN, [data], dtype=dtype, out=out, out_dtype=out_dtype, weights=[1])
             if counts.first_overflow >= 0 and counts.first_nonfinite[0] < 0:
                 self._raise_overflow(tensor, tile.start + counts.first_overflow)
@@ -181,6 +187,7 @@ class Engine:
         operands = values if base is None else [*values, base]
 
         weights = tensor.weights
+        # The method "sum" allows negative weights, but the kernel does not.
         if min(weights) <= 0:
             values, weights = make_weights_positive(values, weights, tensor.divisor, base, tensor.dtype)
             base = None  # It has become one of the values.

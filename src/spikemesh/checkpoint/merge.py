@@ -1,8 +1,12 @@
 """Merge checkpoints, or preview a merge.
 
-Every output stores its recipe in its metadata. When an output is an input to another merge, the new merge uses that
-output's sources in its place. Order, repetition and grouping therefore do not matter. For example, merge(merge(a, b),
-c) and merge(c, b, a, a) give the same bytes.
+A merge has two phases. `prepare_merge` opens the files, decides how to produce each output tensor, and refuses a
+meaningless merge. `Engine` then streams the data into a file or into memory. `preview` stops after the first phase.
+
+Every output stores a *recipe* in its metadata: the options, and the hashes and weights of its *sources*, which are the
+original checkpoints. When an output is an input to another merge, the new merge uses that output's sources in its
+place. Order, repetition and grouping therefore do not matter. For example, merge(merge(a, b), c) and merge(c, b, a, a)
+give the same bytes.
 """
 
 from __future__ import annotations
@@ -173,9 +177,11 @@ def _merge_to_disk(
     aux_files = {} if aux_folder is None else aux_folder.files
     check_space(out.parent, prepared.output_bytes + sum(file.size_bytes for file in aux_files.values()))
     sources = [source.checkpoint for source in prepared.sources]
+    # The stem is the start of the weight files' names, such as `model`.
     stem = choose_output_stem((c.files[0].path.name, c.path.is_dir()) for c in sources if c.files)
 
     # The header precedes the tensors, but its hashes are known only at the end. Distinct dummies reserve their space.
+    # A content hash has 64 hex digits, and the checksum has 32.
     dummy_hashes = {index: f"{number:064x}" for number, index in enumerate(prepared.files)}
     placeholder = prepared.build_metadata(prepared.build_recipe(dummy_hashes), "0" * 32)
     writer = CheckpointWriter(

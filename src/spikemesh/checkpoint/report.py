@@ -1,4 +1,8 @@
-"""Report what a merge has done (`MergeReport`), or what it would do (`Preview`)."""
+"""Report what a merge has done (`MergeReport`), or what it would do (`Preview`).
+
+`merge` and `preview` return these, and the command line prints them. The *base* is the model that the inputs were
+fine-tuned from, and a *content hash* identifies a checkpoint by its tensors.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ class MergeReport:
     tensors: Mapping[str, Any] | None = None
     """The merged state dict, if the merge was in memory."""
     recipe: MergeRecipe
+    """The method, options, source hashes and weights, as stored in the output's metadata."""
     checksum: str
     """Checksum of the output tensors, which is also stored in the file. Identical merges have the same checksum."""
     sources: Mapping[str, Path]

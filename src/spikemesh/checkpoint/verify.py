@@ -1,4 +1,9 @@
-"""Verify a merged checkpoint by repeating the merge and comparing every bit."""
+"""Verify a merged checkpoint by repeating the merge and comparing every bit.
+
+A merged file stores a *recipe* in its metadata: the options of the merge, and the hashes and weights of the original
+checkpoints. `verify` finds those checkpoints by hash among the files that it is given, and runs the same engine as
+`merge`. Each piece of output is compared with the merged file instead of being written.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Recognize PEFT adapters, such as LoRA, which cannot be merged element by element."""
+"""Recognize PEFT adapters, such as LoRA, which cannot be merged element by element.
+
+LoRA stores a change of a weight as two factors B and A, and mean(B) @ mean(A) is not mean(B @ A). A merge therefore
+calls `reject_adapter` on each path that it opens, and looks for `LORA_FACTOR` among the tensor names.
+"""
 
 from __future__ import annotations
 

@@ -90,6 +90,7 @@ def update_config(
     def change(key: str, match: re.Match[bytes], after: bytes) -> bytes:
         if match[2] != after:
             changes[ConfigChange(key, match[2].decode(), after.decode())] = None
+        # Group 2 of `DTYPE` and of `TIED` is the value, and the other groups are the text around it.
         return match[1] + after + b"".join(match.groups()[2:])
 
     sizes: Counter[bytes] = Counter()

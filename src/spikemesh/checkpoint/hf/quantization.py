@@ -1,4 +1,8 @@
-"""Recognize quantized tensors, whose stored values mean nothing without their scales."""
+"""Recognize quantized tensors, whose stored values mean nothing without their scales.
+
+The merge planner uses this to refuse quantized integers that differ between the inputs, and FP8 tensors whose scales
+differ. A tensor counts as quantized if its checkpoint has a scale under one of the usual names.
+"""
 
 from __future__ import annotations
 

@@ -38,6 +38,7 @@ def add_tied_aliases(tables: Sequence[TensorTable]) -> list[TensorTable]:
     tieable = sorted(name for name in names if EMBEDDINGS.fullmatch(name) or HEADS.fullmatch(_bias_to_weight(name)))
 
     def is_tied(name: str, other: str) -> bool:
+        """Return whether every table that has `name` also has `other`, with the same data."""
         holders = [table.tensors for table in tables if name in table.tensors]
         return all(other in tensors and _is_same(tensors[name], tensors[other]) for tensors in holders)
 

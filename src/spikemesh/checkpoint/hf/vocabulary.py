@@ -1,4 +1,8 @@
-"""Read the vocabularies of checkpoints from their tokenizer files, to detect whether they differ."""
+"""Read the vocabularies of checkpoints from their tokenizer files, to detect whether they differ.
+
+Row i of an embedding stands for token i. If two models number their tokens differently, averaging their embeddings
+mixes unrelated tokens, although the shapes match. The checks in `plan` use this module to refuse such a merge.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,8 @@ class _Tokenizer(msgspec.Struct):
 def read_differing_vocabularies(models: Mapping[int, Checkpoint]) -> dict[int, Vocabulary]:
     """Return the vocabulary of each model that has a readable one, or nothing if all tokenizer files are identical.
 
-    Parsing takes far longer than hashing, and most merges have only one tokenizer.
+    The result has the keys of `models`. The files are hashed first, because parsing takes far longer and most merges
+    have only one tokenizer.
     """
     folders = {key: model.files[0].path.parent for key, model in models.items() if model.files}
     if len({_hash_files(folder) for folder in set(folders.values())}) < 2:

@@ -2,7 +2,7 @@
 
 The *stem* is the part that all files of one checkpoint share. It is `model` in `model.safetensors`,
 `model-00001-of-00002.safetensors` and `model.safetensors.index.json`. A stem may end in a *variant*, as in
-`model.fp16`.
+`model.fp16`. A large checkpoint is split into numbered *shards*, and a JSON *index* says which one has each tensor.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ WEIGHT_SUFFIXES = frozenset(
 )
 SUFFIX = ".safetensors"
 INDEX = re.compile(r"(?P<stem>.+)\.(?P<kind>safetensors|bin)\.index(\.(?P<variant>[^.]+))?\.json|.*\.index\.json", re.S)
+"""Matches `model.safetensors.index.json`, `model.bin.index.fp16.json` and, with empty groups, any `*.index.json`."""
 DEFAULT_STEM = "model"
 STEMS = ("model", "pytorch_model", "diffusion_pytorch_model", "adapter_model", "consolidated", "open_clip_model")
 """The stems that loaders recognize, in the order in which a folder is searched."""

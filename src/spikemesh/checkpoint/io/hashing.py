@@ -99,14 +99,15 @@ SAMPLE_BYTES = 4096
 def hash_sample(checkpoint: Checkpoint) -> bytes:
     """Hash the names, dtypes and shapes of all tensors, and a few kilobytes from the middle of the largest tensors.
 
-    This costs only a few disk seeks. Different sample hashes prove that two checkpoints differ. Equal sample hashes do
-    not prove that the checkpoints are the same.
+    This costs only a few disk seeks. Different sample hashes prove that two checkpoints differ, so the search for
+    duplicate inputs needs a full hash only where they are equal.
     """
     header = [[name, tensor.dtype.name, list(tensor.shape)] for name, tensor in checkpoint.tensors.items()]
     hasher = blake3(msgspec.json.encode(header))
     largest = sorted(checkpoint.tensors.values(), key=lambda tensor: (-tensor.size_bytes, tensor.name))
     for tensor in largest[:NUM_SAMPLED_TENSORS]:
         size = min(SAMPLE_BYTES, tensor.size_bytes)
+        # A read must begin at a whole element, and the widest dtype has 8 bytes.
         start = (tensor.size_bytes - size) // 2 // 8 * 8
         buffer = bytearray(size)
         tensor.read(start, memoryview(buffer))

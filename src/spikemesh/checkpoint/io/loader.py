@@ -1,4 +1,9 @@
-"""Open a checkpoint from a file, a shard index or a folder. A file's format is detected from its first bytes."""
+"""Open a checkpoint from a file, a shard index or a folder. A file's format is detected from its first bytes.
+
+Merging, verifying and inspecting open all their files here. A large checkpoint is split into files called *shards*, and
+its *shard index* is the JSON file that says which shard has each tensor. Users often pass the wrong file, so many lines
+only recognize such a file in order to say what to do instead.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +42,9 @@ ZIP_MAGIC = b"PK\x03\x04"
 LEGACY_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 """The first bytes of a file saved by PyTorch before version 1.6."""
 ZIP_HEADER_BYTES = 30
+"""The offset of the first member's name in a zip archive."""
 RESTORE_POINT_MEMBER = b"summary.json"
-"""The name of the first member of a restore point, which is a zip archive like a PyTorch file."""
+"""The first member of a restore point (a run's saved model), which is a zip archive like a PyTorch file."""
 
 UNSUPPORTED_FORMATS: tuple[tuple[tuple[bytes, ...], str], ...] = (
     (
@@ -196,7 +202,7 @@ def _open_shards(index_path: Path) -> Checkpoint:
 
 
 def _list_shards(folder: Path, listed: set[str]) -> list[str]:
-    """Return the shards that an index lists, and any files of the same numbered series that it omits."""
+    """Return the shards that an index lists, and the other files of their series, such as `model-*-of-00003.bin`."""
     series = {SHARD_NUMBER.sub("", name) for name in listed if SHARD.fullmatch(name)}
     with os_errors("listing", folder):
         present = [path.name for path in folder.iterdir() if SHARD.fullmatch(path.name)]

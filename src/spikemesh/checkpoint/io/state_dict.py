@@ -1,4 +1,8 @@
-"""Use in-memory state dicts of NumPy arrays or torch tensors as the inputs and output of a merge."""
+"""Use in-memory state dicts of NumPy arrays or torch tensors as the inputs and output of a merge.
+
+`open_state_dict` lets the merge read a state dict like a file. For a merge with `out=None`, `make_array` turns the
+merged bytes back into tensors.
+"""
 
 from __future__ import annotations
 

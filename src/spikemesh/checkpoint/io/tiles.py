@@ -1,7 +1,8 @@
 """Process tensors tile by tile on all CPU cores, in bounded memory.
 
-Threads take tiles in order, so file access is nearly sequential. Reading, hashing, merging and writing all release the
-GIL.
+A *tile* is a consecutive range of a flattened tensor. Merging and hashing split each tensor with `iter_tiles`, and pass
+the tiles to `parallel_for_each`. Threads take tiles in order, so file access is nearly sequential. They run in
+parallel, because reading, hashing, merging and writing all release the GIL.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class Buffers:
         For writes that bypass the OS's cache (direct I/O), the data must have the same offset from a page boundary in
         memory as it will have in the file.
         """
+        # The two spare pages are for skipping to the next page boundary, and for `page_offset`.
         buffer = self._slots.get(slot)
         if buffer is None or len(buffer) < size + 2 * PAGE_BYTES:
             buffer = self._slots[slot] = np.empty(size + 2 * PAGE_BYTES, np.uint8)

@@ -137,6 +137,7 @@ def _read_zip_entry_sizes(path: Path, size: int) -> frozenset[int]:
                 f"expands from {entry.compress_size} to {entry.file_size} bytes. If this is a ZIP archive of "
                 "checkpoints, extract it first."
             )
+    # 0 is added so that an empty storage always passes the check.
     return frozenset(entry.file_size for entry in entries) | {0}
 
 
@@ -234,6 +235,7 @@ def _iter_flat_slices(tensor: TorchTensor, start: int, count: int) -> Iterator[T
     if tensor.is_contiguous() or tensor.ndim <= 1:
         yield tensor.reshape(-1)[start : start + count]
         return
+    # The range is the end of one row, the whole rows `first` to `last - 1`, and the start of row `last`.
     row_size = tensor[0].numel()
     first = -(-start // row_size)
     last = (start + count) // row_size

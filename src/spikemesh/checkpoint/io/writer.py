@@ -121,8 +121,8 @@ class CheckpointWriter:
         out: A single file if it ends in `.safetensors`, otherwise a folder. Only a folder can hold shards and
             `aux_files`.
         tensors: The tensors to write, in file order.
-        placeholder: Dummy metadata that reserves space in the header. When encoded, it must be exactly as long as the
-            metadata that is later passed to `finish`.
+        placeholder: Dummy metadata that reserves space in the header, because the real metadata has hashes that are
+            known only after the merge. When encoded, it must be exactly as long as the metadata passed to `finish`.
         shard_bytes: Maximum size of a shard, or None for a single weight file.
         stem: The start of the weight file names in a folder, such as `model` in `model.safetensors`.
         aux_files: Files such as the config and tokenizer, by relative path. The constructor copies them.
@@ -157,6 +157,7 @@ class CheckpointWriter:
         self._locations: dict[str, TensorLocation] = {}
         try:
             with os_errors("writing", self._temporary):
+                # Delete what killed merges have left behind. `mark_in_use` protects our files from the same cleanup.
                 remove_abandoned(out)
                 if not self._is_file:
                     self._temporary.mkdir()

@@ -1,6 +1,9 @@
 """Choose the one folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
 
 Files of different folders are never mixed, so the output's config and tokenizer always belong together.
+
+The candidates are the folders of the inputs and of the *base*, the model that the inputs were fine-tuned from, unless
+the user names a folder with `--aux-from`. A *source* is one original checkpoint, which several inputs can hold.
 """
 
 from __future__ import annotations
@@ -55,7 +58,10 @@ def _scan_named_folder(aux_from: str | Path) -> AuxFolder:
 
 
 def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | None:
-    """Return the best folder among those of the inputs and the base. The order of the inputs does not matter."""
+    """Return the best folder among those of the inputs and the base. The order of the inputs does not matter.
+
+    With `must_fit`, raise `CheckpointError` if that folder has files to copy, but its model lacks some output tensor.
+    """
     plan = prepared.plan
     num_supplied = Counter(index for tensor in plan.tensors for index in tensor.operand_indices)
     models = []
@@ -77,7 +83,7 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
             not folder.files,
             not fits,
             checkpoint.path in merged_inputs,  # Originals come first, so that merging in stages copies the same files.
-            -num_supplied[index],  # If a take rule selects a classifier or embedding, its labels and tokens follow.
+            -num_supplied[index],  # If `--take` selects a classifier or embedding, its labels and tokens follow.
             is_base,  # Fine-tuning can change the labels and the chat template.
             not read_labels(checkpoint),  # Class names are better than placeholders such as LABEL_0.
             0 if is_base else -prepared.sources[index].weight,

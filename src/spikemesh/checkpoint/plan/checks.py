@@ -1,6 +1,11 @@
 """Reject merges that would run without error but produce a meaningless model.
 
-An output head is *tied* if it shares its weight matrix with the input embedding.
+`prepare` calls `check_plan` before any tensor is merged. The `describe_` functions return warnings for the report
+instead of raising.
+
+A *table* holds one checkpoint's tensors under the names that they have in the output. The *base* is the model that the
+inputs were fine-tuned from, and the *mask* file marks where zeros count as values. An output head is *tied* if it
+shares its weight matrix with the input embedding.
 """
 
 from __future__ import annotations
@@ -137,7 +142,7 @@ def describe_stripped_submodules(plan: Plan, prefixes: Sequence[str]) -> tuple[s
 
 
 def _require_equal_shuffle_seeds(plan: Plan) -> None:
-    """Reject state dicts of spikemesh models in which equal indices stand for different synapses."""
+    """Reject spikemesh models with different sparsity patterns, in which equal indices stand for different synapses."""
     tables = plan.tables.values()
     for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == SHUFFLE_SEED_NAME):
         paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}

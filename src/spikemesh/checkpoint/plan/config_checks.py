@@ -1,4 +1,12 @@
-"""Reject models whose tensors have matching names and shapes, but differ in meaning by their config or tokenizer."""
+"""Reject models whose tensors have matching names and shapes, but differ in meaning by their config or tokenizer.
+
+There are three checks, which all run before any tensor is merged. `check_labels` compares the class that each row of a
+classifier stands for, `check_vocabularies` the token that each row of an embedding stands for, and `check_settings`
+config values such as the activation function.
+
+Models are keyed by their index among the merge's sources. The model that they were fine-tuned from, if given, has the
+key `BASE_INDEX`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Validate the user's merge options, and combine them with the options that earlier merges have recorded."""
+"""Validate the user's merge options, and combine them with the options that earlier merges have recorded.
+
+A *merged input* is an input that an earlier merge has written. Its metadata holds a *recipe*: the options of that
+merge, and its *sources*, the original checkpoints. The new merge combines those sources again, so it inherits the
+options.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,11 @@ class MergeOptions(TypedDict, total=False):
     INPUT is an input's path, its file or folder name, its position counting from 1, or "base".
     """
     integers: str | None
-    """How to handle integer tensors that differ between the inputs. See `recipe.INTEGER_POLICIES`."""
+    """How to handle integer tensors that differ between the inputs.
+
+    "counters" (the default) takes the maximum of a one-element tensor, and refuses a larger one. "max" takes the
+    elementwise maximum, "first" takes the source with the smallest content hash, and "refuse" always fails.
+    """
     allow_non_finite: bool
     """If an element is NaN or infinite in only some inputs, write NaN or infinity to the output instead of failing."""
     keep_unmatched: bool
@@ -92,7 +101,7 @@ def resolve_settings(options: MergeOptions, input_recipes: Sequence[MergeRecipe]
     method = options.get("method") or template.method
     prefixes = {*options.get("strip_prefix", ()), *(prefix for item in input_recipes for prefix in item.strip_prefix)}
 
-    # New patterns are added to those that all merged inputs share.
+    # New patterns are added to those that all merged inputs share. `min` makes their order independent of the inputs'.
     exclude = template.exclude
     if options.get("exclude") and input_recipes:
         candidates = min(item.exclude for item in input_recipes)

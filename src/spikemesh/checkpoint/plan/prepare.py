@@ -2,6 +2,14 @@
 
 Every error that can be detected without merging the tensor data is raised here. The result is a `PreparedMerge`, which
 the engine runs.
+
+An *input* is a checkpoint that the user passed, and a *source* is one of the distinct originals behind the inputs. The
+two differ for duplicates, and for a *merged input*, which an earlier merge has written. A merged input is replaced by
+the sources in its *recipe*, the metadata that lists their weights, their *content hashes* (hashes of their tensors) and
+the options.
+
+A merge can also read a *base*, from which the inputs were fine-tuned, and a *mask* file, which marks where zeros count
+as values. A *take rule* (`--take`) says that some tensors come from only one input.
 """
 
 from __future__ import annotations
@@ -160,7 +168,8 @@ def prepare_merge(
         )
     take = [parse_take(text, [c.path for c in opened], has_base=has_base) for text in options.get("take", ())]
 
-    # Step 2: find the sources. That can mean hashing whole files, so plain inputs are first checked as they are.
+    # Step 2: find the sources. That can mean hashing whole files, so a merge without merged inputs is first
+    # planned provisionally, only to raise its errors early.
     if input_recipes:
         hashes = {name: context.compute_hash(extra) for name, extra in extras.items() if extra is not None}
         settings = replace(settings, base=hashes.get("base"), mask=hashes.get("mask"))

@@ -1,8 +1,12 @@
 """Find the *sources* of a merge, which are the distinct original checkpoints behind the inputs that the user passed.
 
-A plain input is one source, and duplicate inputs share one. A merged input is *expanded*, which means that it is
-replaced by the sources in its recipe. A recipe names its sources only by content hash, so the user has to pass them
-too, either as inputs or in `sources`.
+A *merged input* is the output of an earlier merge, and any other input is *plain*. A plain input is one source, and
+duplicate inputs share one. A merged input is *expanded*: it is replaced by the sources that the *recipe* in its
+metadata lists. This makes merge(merge(a, b), c) equal to merge(a, b, c). A recipe names a source only by its *content
+hash*, a hash of its tensors, so the user has to pass the file too, either as an input or in `sources`.
+
+A new merge calls `expand_merged_inputs` if it has a merged input, and `deduplicate` otherwise. `verify` uses
+`find_recorded_sources`.
 
 An input is identified by its *position* in the argument list, and a source by its *index* in the list of sources.
 """
@@ -23,7 +27,7 @@ from spikemesh.errors import CheckpointError
 from spikemesh.utils.units import format_list
 
 BASE_INDEX = -1
-"""Stands for the base wherever the index of a source or the position of an input is expected."""
+"""Stands for the base, from which the inputs were fine-tuned, wherever an index or a position is expected."""
 MASK_INDEX = -2
 """Stands for the mask file in the same way."""
 SHOWN_HASH_DIGITS = 16

@@ -1,7 +1,9 @@
 """Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
 
-A tensor is copied if only one input may supply it, refused if its inputs conflict, and merged otherwise. The inputs in
-this module are the merge's sources, and a weight is always a merge coefficient.
+`prepare` calls `plan_merge`, and the engine later executes each `MergedTensor` of the resulting `Plan`. A tensor is
+copied if it comes only from the *base*, the model that the inputs were fine-tuned from, or if a *take rule* (`--take`)
+restricts it to one input. It is refused if its inputs conflict, and merged otherwise. In this module, duplicates and
+earlier merges have already been replaced by the original checkpoints, so *input* and *source* mean the same.
 
 The default method, the active mean, averages only the inputs that have changed an element from the base, or from zero
 if there is no base. The optional mask file marks the elements at which all inputs count anyway.
@@ -51,7 +53,7 @@ class MergedTensor:
     sources: tuple[tuple[int, Tensor], ...]
     """(input index, tensor) for each input that contributes. A copied tensor has exactly one entry."""
     weights: Sequence[int] = ()
-    """The weight of each entry of `sources`, multiplied by `divisor` to make it an integer."""
+    """The merge coefficient of each entry of `sources`, multiplied by `divisor` to make it an integer."""
     divisor: int = 1
     method: Method = Method.ACTIVE_MEAN
     base: Tensor | None = None
@@ -96,7 +98,7 @@ class MergedTensor:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The plans for all output tensors, sorted by name. Fields that `MergeReport` also has are described there."""
+    """The plans for all output tensors, sorted by name. `excluded`, `from_base` and `pruned` hold tensor names."""
 
     tensors: Sequence[MergedTensor]
     inputs: Sequence[TensorTable]
@@ -318,9 +320,8 @@ class _Planner:
         """
         if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
             return "quantized"
-        if (
-            self._settings.integers == "counters"
-        ):  # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
+        if self._settings.integers == "counters":
+            # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
             return "max" if sources[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val") else "refuse"
         if self._settings.integers == "first":
             return min((index for index, _ in sources), key=lambda index: self._sources[index].content_hash or "")

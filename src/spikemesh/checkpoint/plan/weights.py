@@ -3,6 +3,9 @@
 The merge kernel, which combines the tensor values, needs this form to compute exactly. The kernel also has a size
 limit: the sum of all the integers and the divisor must be at most `MAX_WEIGHT` (28 bits). Weights that exceed the limit
 are rounded.
+
+A merge uses three steps in this order: `to_fraction` parses each weight, `fit_weights` rounds them if necessary, and
+`to_integer_weights` returns what the kernel takes.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ def to_fraction(weight: Weight, *, signed: bool = False) -> Fraction:
     """Convert a user's weight to an exact fraction.
 
     A weight with few digits is taken as written. A float such as 1/3 or 0.1 + 0.2 becomes the nearby simple fraction,
-    and any other float keeps its exact binary value. The arguments and errors are those of `parse_weight`.
+    and any other float keeps its exact binary value. `signed` allows negative weights.
+    Raise `ValueError` if the weight is malformed, zero or out of range.
     """
     try:
         return parse_weight(weight, signed=signed)
@@ -110,6 +114,9 @@ def fit_weights(weights: Sequence[Fraction], *, absolute: bool) -> tuple[list[Fr
     exact = list(weights) if absolute else _reduce_ratio(weights)
     if _fits_kernel(*_to_common_divisor(exact)):
         return exact, False
+    # With the divisor 2**num_bits, the integers and the divisor add up to about (sum(|weight|) + 1) * 2**num_bits.
+    # `MAX_WEIGHT` has a bit length of 29, so this keeps the total below 2**26. The two spare bits cover the rounding,
+    # and the halved limit for negative weights.
     num_bits = MAX_WEIGHT.bit_length() - 3 - math.ceil(sum(map(abs, exact)) + 1).bit_length()
     unit = Fraction(2) ** num_bits
     rounded = [round(weight * unit) / unit for weight in exact]
