@@ -1,4 +1,8 @@
-"""Group a subcommand's help into sections, and validate its arguments before it starts."""
+"""Group a subcommand's help into sections, and validate its arguments before it starts.
+
+Subcommands are registered with the class `Subcommand`, which makes the checks that apply to all arguments. They call
+`refuse_options` and `usage_errors` for checks of their own.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +82,7 @@ class Subcommand(TyperCommand):
         remaining: list[str] = super().parse_args(ctx, args)
         if ctx.resilient_parsing:  # A shell is completing an unfinished line.
             return remaining
+        # Parse again to get the raw strings, because after conversion an empty path looks like ".".
         raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
             is_path = parameter.type.name in PATH_TYPES

@@ -90,7 +90,7 @@ DASHBOARD_BIND_HELP = (
 
 
 def check_dashboard_options(bind: str | None) -> str | None:
-    """Check the dashboard's extra, address and token without listening. Return the token."""
+    """Check the dashboard's optional packages, address and token without listening. Return the token."""
     require_extras("dashboard", what="the dashboard")
     from spikemesh.ui.dashboard.server import check_access
 

@@ -1,4 +1,8 @@
-"""Freeze the dashboard into one HTML file. This is `spikemesh dashboard --report`."""
+"""Freeze the dashboard into one HTML file. This is `spikemesh dashboard --report`.
+
+The report is the live page with its state embedded. Users share it, so everything that could reveal a path or an
+address is removed first: the hints of notices and events, and all events that are not in `SHAREABLE_EVENTS`.
+"""
 
 from __future__ import annotations
 
@@ -90,12 +94,12 @@ def write_report(
 
 
 def _drop_hint(notice: Hinted) -> Hinted:
-    """A hint may contain paths and URLs."""
+    """Remove the advice on what to do, because it may contain paths and URLs."""
     return msgspec.structs.replace(notice, hint="")
 
 
 def _sample_current_model(run: RunFolder) -> ModelSample | None:
-    """The node's own sample may predate its last updates, so make a new one."""
+    """Generate text anew, because the node's saved sample may be old. None if the model is too large or unknown."""
     genesis = run.read_genesis()
     sample_model = SPIKING_MODEL.for_run(genesis).sample
     if sample_model is None or genesis.num_coordinates > MAX_PARAMETERS:

@@ -1,4 +1,9 @@
-"""Serve the dashboard over HTTP: the page at `/`, its state at `/events` and Prometheus metrics at `/metrics`."""
+"""Serve the dashboard over HTTP: the page at `/`, its state at `/events` and Prometheus metrics at `/metrics`.
+
+`/events` is a stream of server-sent events. The first has the whole state that `StateReader` reads from the node's
+folder, and one per second then has the sections that changed. The server only reads, and needs a secret token unless it
+listens on loopback.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,15 @@
 """Read a node's folder and build the state that the page displays.
 
-The state is a JSON object with one key per section. Text from peers and from the model passes through
-`sanitize_text`, so that it cannot hide or reorder the text around it.
+The server streams this state to the live page, and a report embeds it. It is a JSON object with five sections:
+
+    node: The node's health and statistics (`NodeSection`).
+    metrics_log: Samples of the statistics over time, for the charts.
+    member_list: The table of members, and the names of peers.
+    model: Text that the merged model has generated.
+    events: The newest lines of the node's event log.
+
+A `Notice` is a message for the user, with a code, a level, a text and a hint. Text from peers and from the model passes
+through `sanitize_text`, so that it cannot hide or reorder the text around it.
 """
 
 from __future__ import annotations
@@ -37,6 +45,7 @@ LOG_TAIL_BYTES = 128 << 10
 
 ALSO_SHOWN_EVENTS = frozenset({Code.GUEST_UPDATE_JUDGED})
 HIDDEN_EVENTS = frozenset({Code.PROGRESS_UPDATE})
+"""The exceptions to the rule that the page shows all events except those of level debug."""
 
 WORKING = frozenset({Code.FOLLOWING, Code.TRAINING, Code.TRAINING_FINISHED})
 """With these notices, the page shows the node's health in green."""
@@ -223,6 +232,7 @@ def _read_member_list(path: Path) -> State:
         )
         for member in saved.members
     }
+    # Add a row for each key of which this node has only refused updates.
     for key, count in saved.num_refused.items():
         name = sanitize_line(saved.peer_names.get(key, ""))
         rows.setdefault(key, MemberRow(id=key[:ID_DIGITS], name=name, role="none merged", num_refused=count))

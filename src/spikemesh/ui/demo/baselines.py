@@ -2,10 +2,10 @@
 
 Both start from the run's initial weights, and stretch its learning rate schedule over their own number of steps. Their
 token budgets come from the records of the merged updates, so they include the late worker's work. They exclude work
-that was never merged, such as the round that the kill interrupted.
+that was never merged, such as the round during which the demo kills a worker.
 
-- The *centralized* baseline trains on the whole dataset with four times the batch size, as a cluster would. It gets the
-  tokens of all workers together.
+- The *centralized* baseline trains on the whole dataset as a cluster would, with one worker's batch size for each of
+  the four data shards. It gets the tokens of all workers together, including the late fifth one.
 - The *single-worker* baseline is one worker that trains alone on its data shard. It gets the tokens of the busiest
   worker.
 """
@@ -28,6 +28,7 @@ from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
 BASELINE_SEED = 7_777
+"""An arbitrary offset of the seed for the baselines' batch order."""
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +55,7 @@ def train_baselines(
         config = run_config.replace(batch_size=num_shards * run_config.batch_size)
         tensors = read_initial_tensors(founder.path, genesis, [INITIAL_WEIGHTS_KEY])
         model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
+        # The runner draws the batches, and carries the neurons' state between them (truncated BPTT).
         runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
         optimizer = AdamW(model, config)
         step_tokens = config.batch_size * config.seq_len

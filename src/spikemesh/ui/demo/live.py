@@ -1,4 +1,8 @@
-"""Show the demo's workers: as a live table on a terminal, and as a line every ten seconds otherwise."""
+"""Show the demo's workers: as a live table on a terminal, and as a line every ten seconds otherwise.
+
+The demo's loop polls each worker's saved statistics, and passes them to `SwarmDisplay.update`. The *digest* is a hash
+of a worker's merged weights, so the workers agree when their digests are equal.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ def show_swarm() -> Iterator[SwarmDisplay]:
 
 
 def render_table(rows: Sequence[Row]) -> Table:
-    """Render one line per worker. A digest doubles as the color of its swatch, so equal digests look alike."""
+    """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
     table = Table("worker", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:

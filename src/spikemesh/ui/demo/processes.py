@@ -1,4 +1,8 @@
-"""Management of workers that run as local `spikemesh join` subprocesses."""
+"""Start, watch and stop the demo's workers, which are local `spikemesh join` subprocesses.
+
+The demo never talks to a worker directly. It sends signals, and reads the ticket and the statistics that the worker
+writes into its folder.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ class NodeProcess:
         The worker never outlives the demo. Its stdin is a pipe from the demo. This pipe closes when the demo exits
         or crashes, and `--exit-on-eof` then stops the worker.
         """
+        # A ticket file signals that the node is listening, so delete the one from an earlier start.
         self.folder.ticket_path.unlink(missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]
         if run != str(self.folder.path):
@@ -133,5 +138,6 @@ def have_converged(statistics: list[NodeStatistics | None]) -> bool:
     for node in statistics:
         if node is None or node.worker is None or node.worker.state != "done":
             return False
+        # These are the hash of the node's updates, and the hash of its merged weights.
         digests.add((node.set_digest, node.digest))
     return len(digests) == 1

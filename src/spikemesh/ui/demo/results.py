@@ -1,4 +1,11 @@
-"""Evaluate a finished demo from the workers' folders, and describe its results."""
+"""Evaluate a finished demo from the workers' folders, and describe its results.
+
+The demo has five workers. Four start together, each on a quarter of the data, and the fifth joins late. The first one,
+the *founder*, created the run. A *digest* is a hash of a worker's merged weights. Once all digests are equal, the
+founder's folder stands for all of them.
+
+`runner` calls `evaluate_demo`, fills in `wall_s` and `baselines`, and saves the `Results` as `report.json`.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +49,11 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         num_parameters: The number of trainable parameters.
         density: The fraction of the entries of the sparse weight matrices that are trainable.
-        encoded_bytes_per_parameter: The mean size of an update and its signed record.
-        transport_bytes_per_parameter: The bytes received per downloaded update, with all protocol overhead.
-        wall_s: The demo's running time, without the baselines.
-        baselines: None unless the demo was run with `--compare`.
+        bigram_loss_nats: For comparison, the loss of a model that sees only the previous byte.
+        encoded_bytes_per_parameter: The mean size of an update (delta and signed record), divided by `num_parameters`.
+        transport_bytes_per_parameter: The same for the bytes received per downloaded update, with protocol overhead.
+        wall_s: The demo's running time, without the baselines. `evaluate_demo` leaves it at 0.
+        baselines: The losses of two models that train without a swarm. None unless the demo was run with `--compare`.
     """
 
     seed: int
@@ -124,6 +132,7 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
     if results.baselines is None:
         return rows
 
+    # The centralized batch is one worker's batch for each of the four data shards. The late worker adds no shard.
     single = results.baselines.single_worker
     centralized = results.baselines.centralized
     for label, baseline, setup in (

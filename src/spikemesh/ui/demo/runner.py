@@ -1,7 +1,8 @@
 """The demo's main flow: create a run, train it with local workers, evaluate it, and write a report.
 
-The demo's folder holds one folder per worker. `demo.json` is written first, and marks it as a folder that may be
-deleted for a new demo. `report.json` is written last, and marks the demo as finished.
+The demo's folder holds one folder per worker. The run is created in the folder of the first worker, the *founder*.
+`demo.json` is written first, and marks the demo's folder as one that may be deleted for a new demo. `report.json` is
+written last, and marks the demo as finished.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def run_demo(
         seed: Seeds the initial weights and the batch order.
         preset: A preset name or the path of a TOML file. The demo trains all of its rounds.
         fresh: Delete an existing demo in `folder` first.
-        compare: Also train the two baselines.
+        compare: Also train two baselines without a swarm: a single worker, and centralized training on all data.
         dashboard_url: Where the caller serves the founder's dashboard, if it does. It is printed before training.
 
     Raises:
@@ -74,7 +75,7 @@ def run_demo(
         results = _train(folder, options, preset, dashboard_url)
         _write_results(folder, results)
     if compare and results.baselines is None:
-        keep_freed_memory()
+        keep_freed_memory()  # This tunes malloc for training, which the baselines do in this process.
         tokens = [worker.num_tokens for worker in results.workers]
         with show_progress() as progress:
             corpus = _load_corpus(options.data)

@@ -1,6 +1,8 @@
 """Train the demo's model with local worker processes, of which one is killed and one joins late.
 
-The first worker's folder holds the new run, and the others join with its ticket.
+Four workers start together, each on its own quarter (*shard*) of the data, and a fifth joins late. The first worker,
+the *founder*, has the new run in its folder, and the others join with its ticket. The demo succeeds if all five end
+with the same *digest*, the hash of their merged weights, despite the events in `SCHEDULE`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ SCHEDULE = (
     (0.5, KILLED, "was restarted"),
     (0.6, LATE, "joins late"),
 )
-"""At each fraction of the run, a worker is killed if it is running, and started otherwise."""
+"""(fraction of the run, worker, log text). At that point, the worker is killed if it runs, and started otherwise."""
 
 AGREE_TIMEOUT_S = 120.0
 

@@ -13,6 +13,7 @@ REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
 def format_compact(count: float) -> str:
     """Format a count with at most three digits and a suffix: `999`, `1.23k`, `45.6M`."""
+    # The limits are 999.5, 99.95 and 9.995, because these would round up to a fourth digit.
     value = float(count)
     suffixes = ["", "k", "M", "G", "T"]
     while value >= 999.5 and len(suffixes) > 1:
@@ -65,4 +66,6 @@ def sanitize_line(text: str, limit: int = 60) -> str:
 
 
 def _is_harmless(char: str) -> bool:
+    # The categories are control, format, surrogate, private-use and unassigned characters, and line and paragraph
+    # separators.
     return char in "\n\t" or unicodedata.category(char) not in ("Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp")

@@ -1,4 +1,8 @@
-"""Show the progress of long tasks on stderr: as a bar on a terminal, and as periodic lines otherwise."""
+"""Show the progress of long tasks on stderr: as a bar on a terminal, and as periodic lines otherwise.
+
+Commands enter `show_progress`, and pass the `Progress` that it yields to the code that does the work. That code calls
+`begin(label, total, unit)` for each task, with a total of 0 if it is unknown, and then `advance(amount)`.
+"""
 
 from __future__ import annotations
 

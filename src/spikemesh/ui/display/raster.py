@@ -1,7 +1,8 @@
 """Draw a spike raster in the terminal for `spikemesh generate --watch`.
 
-Each line of the raster shows one byte of text, and the spikes that each population fired for that byte. If the model
-has a copy head, the line also shows the *copy source*, which is the earlier byte that got the most attention.
+Each line of the raster shows one byte of text, and the spikes that each *population* (layer of neurons) fired for that
+byte. A spike, or *event*, has an integer size. If the model has a *copy head*, which predicts a byte by attending to
+earlier ones, the line also shows the *copy source*: the earlier byte that got the most attention.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ CONTEXT_BEFORE = 7
 CONTEXT_AFTER = 4
 """The number of bytes of text that are shown before and after a copy source."""
 COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
+"""The share of attention and the position take about 10 columns, and the source byte in its brackets takes 3."""
 
 
 def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
@@ -66,7 +68,7 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
 
 
 def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
-    """Return one row of glyphs per byte of text."""
+    """Return one row of glyphs per byte of text, from the population's event sizes [bytes, neurons]."""
     levels = trace.spikes[name]
     if levels.shape[1] <= columns:
         shades = shade_events(levels)

@@ -1,10 +1,11 @@
 """Draw the figure of `spikemesh generate --watch` as SVG or PNG.
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
-raster for each of up to `MAX_POPULATIONS` evenly spaced populations. If the model has a copy head, an arc above the
-text links each byte to its *source*, which is the earlier byte that got the most attention.
+raster for each of up to `MAX_POPULATIONS` evenly spaced *populations* (layers of neurons). If the model has a *copy
+head*, which predicts a byte by attending to earlier ones, an arc above the text links each byte to its *source*: the
+earlier byte that got the most attention.
 
-All lengths are in points, measured from the top left corner.
+All lengths are in points (72 per inch, where CSS has 96 pixels), measured from the top left corner.
 """
 
 from __future__ import annotations
@@ -128,6 +129,7 @@ def _add_dark_theme(svg: str) -> str:
 def _build_figure(trace: SpikeTrace) -> Figure:
     all_names = list(trace.spikes)
     names = [all_names[index] for index in spread_indices(len(all_names), MAX_POPULATIONS)]
+    # Each raster shows every `step`-th neuron. `trace.spikes[name]` has the shape [bytes, neurons].
     steps = {name: -(-trace.spikes[name].shape[1] // MAX_ROWS) for name in names}
     heights = {name: ROW_HEIGHT * len(range(0, trace.spikes[name].shape[1], step)) for name, step in steps.items()}
     arcs = [*_find_arcs(trace)]
@@ -185,12 +187,14 @@ def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
     for position in range(len(trace.text)):
         for source, weight in trace.top_copy_sources(position, 1):
             if weight >= MIN_ARC_WEIGHT:
+                # An exponent below 1 keeps short arcs high enough to see.
                 yield Arc(source, position, weight, MAX_ARC_HEIGHT * ((position - source) / len(trace.text)) ** 0.6)
 
 
 def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float) -> None:
     for arc in arcs:
         start, end = (_get_column_x(position) + COLUMN_WIDTH / 2 for position in (arc.start, arc.end))
+        # A cubic Bézier curve reaches 3/4 of the height of its two control points.
         top = y - 4 / 3 * arc.height
         path = Path([(start, y), (start, top), (end, top), (end, y)], [Path.MOVETO, *[Path.CURVE4] * 3])
         is_correct = trace.text[arc.start] == trace.text[arc.end]

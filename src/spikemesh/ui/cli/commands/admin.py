@@ -1,6 +1,11 @@
 """`spikemesh admin` and its subcommands, which invite members and moderate a run.
 
-`commands` is imported only where it is needed, because `members` and `log` must work without the `node` extra.
+This module only parses and prints, and `run.admin` does the work. `sealer`, `ban`, `retract` and `rollback` go through
+`Run`, which shows a preview before it signs the decision. `SPIKING_MODEL` supplies the functions that need the model,
+such as measuring the held-out loss.
+
+`run.admin.commands` is imported inside the functions that use it, because it needs the optional `node` dependencies,
+and `members` and `log` must work without them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""`spikemesh config`: show or reset a node's saved options, or replace its signing key."""
+"""`spikemesh config`: show or reset a node's saved options, replace its signing key, or release its pins.
+
+A *restore point* is an older merged model that the node keeps in a file, until newer ones replace it. A *pin* is a
+restore point that is exempt from this rotation, because it has the model from before a change that the node could not
+recompute.
+"""
 
 from __future__ import annotations
 

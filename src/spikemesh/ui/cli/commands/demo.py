@@ -63,10 +63,11 @@ def demo(
     if fresh or not (folder / "demo.json").exists():  # Reject bad options before anything is deleted or written.
         with usage_errors("--preset"):
             load_preset(preset)
+        # The dashboard shows the founder, the worker whose folder holds the new run.
         url = start_dashboard(context, folder / FOUNDER, dashboard_bind) if dashboard else None
     try:
         run_demo(folder, data=data, seed=seed, preset=preset, fresh=fresh, compare=compare, dashboard_url=url)
     except DataError as error:
-        if "column" in error.hint:  # The demo has no such option.
+        if "column" in error.hint:  # The hint would suggest --column, which the demo does not have.
             raise DataError(f"{error.problem} This command reads only the column 'text', so rename yours.") from error
         raise

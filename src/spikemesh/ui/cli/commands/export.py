@@ -1,4 +1,9 @@
-"""`spikemesh export`: save a model as safetensors or as a Hugging Face folder."""
+"""`spikemesh export`: save a model as safetensors or as a Hugging Face folder.
+
+There are three paths. A spiking model becomes one model file or, with `--format hf`, a folder for transformers. The run
+of any other model, which is trained with `spikemesh.attach`, becomes a state dict or a LoRA adapter. A run's *genesis*,
+its immutable definition, says which kind of model it has.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +132,7 @@ def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool)
     from spikemesh.diloco.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
     from spikemesh.run.merged_weights import read_merged_weights
 
+    # An attached run has a model configuration only if it trains a LoRA adapter.
     if folder.read_genesis().model:
         if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")

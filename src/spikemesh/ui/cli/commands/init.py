@@ -1,4 +1,8 @@
-"""`spikemesh init`: create a new run and the folder of its first node."""
+"""`spikemesh init`: create a new run and the folder of its first node.
+
+This module validates the options and prints the next steps. `lm.create` does the work, and writes the run's *genesis*:
+its immutable definition, with the architecture, the hyperparameters and the hash of the initial weights.
+"""
 
 from __future__ import annotations
 
@@ -168,6 +172,7 @@ def _print_dataset(corpus: Corpus) -> None:
 
 
 def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:
+    """Say which options and hyperparameters the new run has taken over because of `--from`."""
     if "data" in inherited.options:
         print(escape_name(f"the node will train on {inherited.options['data']}"))
     others = [option for option in inherited.options if option not in ("data", "column", "keep-gb")]
@@ -193,6 +198,7 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
     saved = run.read_config()
+    # The genesis names a default dataset only if the run was created without one of its own.
     if genesis.dataset:
         print("the run has no --data, so its workers train on the source code of Python's standard library")
     if request.public:

@@ -1,4 +1,11 @@
-"""`spikemesh join`: run a node, either in a new folder from a ticket or in an existing folder."""
+"""`spikemesh join`: run a node, either in a new folder from a ticket or in an existing folder.
+
+Most of this file declares options. A saved option defaults to None, which means that the node keeps the value in its
+folder. The body of `join` validates the options, has `prepare_join` set up the folder and the training, and then calls
+`run_node` until a signal stops it.
+
+Under `torchrun`, only the process of rank 0 runs the node. The others only help to compute its training steps.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """`spikemesh merge`: merge checkpoints into one.
 
-In this module, a *weight* is an input's merge coefficient, not a model parameter.
+Most of this file declares options. The work is done by `lm.merging`, which is `checkpoint.merge` with added support for
+spikemesh's own model files. In this module, a *weight* is an input's merge coefficient, not a model parameter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`spikemesh pause`: stop training while the node keeps serving its peers."""
+"""`spikemesh pause`: stop training while the node keeps serving its peers.
+
+The command only writes a file into the node's folder. The worker looks for that file between training steps.
+"""
 
 from __future__ import annotations
 

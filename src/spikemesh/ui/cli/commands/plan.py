@@ -1,4 +1,9 @@
-"""`spikemesh plan`: estimate what a run asks of each worker, and how long it takes."""
+"""`spikemesh plan`: estimate what a run asks of each worker, and how long it takes.
+
+`lm.planner` computes all numbers. This module prints them in four sections, each from a function that yields (label,
+text) rows. The `follower_` sizes are for a node that does not train. A *restore point* is an older merged model that a
+node keeps on disk.
+"""
 
 from __future__ import annotations
 

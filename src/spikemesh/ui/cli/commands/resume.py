@@ -1,4 +1,8 @@
-"""`spikemesh resume`: continue training after `spikemesh pause`."""
+"""`spikemesh resume`: continue training after `spikemesh pause`.
+
+The command deletes the pause file in the node's folder. Training can stay paused for another reason, such as a ban or
+the node's `--hours`, so the message says what happens next.
+"""
 
 from __future__ import annotations
 

@@ -37,6 +37,7 @@ def ticket(
     from spikemesh.run.keys import get_current_ticket
 
     run = RunFolder.open_existing(folder)
+    # `invite` is an invite's name, True for the node's own (none in a public run), or False for none.
     print(get_current_ticket(run, invite=not no_invite if invite is None else invite))
     relay = run.read_config().relay
     if relay == "none":

@@ -1,4 +1,8 @@
-"""The console output of `spikemesh join`: one line per event and, on a terminal, a live status line."""
+"""The console output of `spikemesh join`: one line per event and, on a terminal, a live status line.
+
+An event is a `Notice` that the node passes to its listeners. The status line does not come from events: a thread
+rereads the statistics in the node's folder every second.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +110,7 @@ def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
 
     def stop() -> None:
         stopped.set()
-        started.set()
+        started.set()  # Wake the thread if the node never started.
         refresher.join()
         line.show(())
 

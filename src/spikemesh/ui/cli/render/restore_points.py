@@ -1,4 +1,9 @@
-"""The list of a node's restore points in `spikemesh status`."""
+"""The list of a node's restore points in `spikemesh status`.
+
+A *restore point* is an older merged model that the node keeps in a file, so that the run can return to it. Newer points
+replace older ones. A *pinned* point is exempt from this rotation, because it has the model from before a change that
+the node could not recompute, and which could therefore be a forgery.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 def list_restore_points(folder: Path, damaged_numbers: Collection[int]) -> list[Entry]:
     """Return a node's restore points, oldest first.
 
-    Reading them whole would take too long, so most damage is known only from the node's `damaged_numbers`.
+    Only each file's summary is read, because reading it whole would take too long. Other damage is known only from
+    `damaged_numbers`, the numbers of the points that the node itself has found damaged.
     """
     entries = []
     for point in list_points(folder):

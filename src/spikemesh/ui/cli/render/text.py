@@ -1,4 +1,8 @@
-"""Format untrusted file and tensor names safely for terminals and JSON."""
+"""Helpers with which subcommands print names, lists, tables and JSON.
+
+Names come from files and peers, and can contain control characters that a terminal would execute. They are therefore
+escaped before they are printed.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The output is meant to be pasted into an issue. Each row is printed as soon as it is known, in case the process crashes,
 and a part that fails does not stop the others.
+
+A *plan* (`DevicePlan`) is one way to train: a device, a precision and a micro-batch size. Up to two are measured:
+`plain`, with ordinary torch modules, and `fused`, with the Triton kernels.
 """
 
 from __future__ import annotations
@@ -163,7 +166,8 @@ def _choose_plans(
     plans = {}
     with report.attempt("plain plan"):  # The plain modules need more memory.
         plans["plain"] = choose(allow_fused=False)
-    return {**plans, "fused": best}  # After a bad access by a kernel, nothing else could use the GPU.
+    # The fused plan runs last, because an illegal memory access in a kernel would make the GPU unusable for the rest.
+    return {**plans, "fused": best}
 
 
 def _compare_with_cpu(report: _Report, label: str, configs: Preset, plan: DevicePlan) -> None:

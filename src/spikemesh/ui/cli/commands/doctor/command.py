@@ -1,4 +1,8 @@
-"""The `doctor` subcommand, which runs all checks and prints their findings."""
+"""The `doctor` subcommand, which runs all checks and prints their findings.
+
+The checks are in `machine`, `folder` and `network`. Each returns `Finding`s, whose state is ok, note or error. They
+examine the folder, peers and buckets (shared storage) that `spikemesh join` would use with the same arguments.
+"""
 
 from __future__ import annotations
 
@@ -160,6 +164,7 @@ def _resolve_target(run: str | None, folder: Path | None, options: Mapping[str, 
         node_config = run_folder.read_config().with_options(options)
         peers = list(run_folder.read_peers())
         try:
+            # The genesis is the file that defines the run, and its hash is the run's id.
             run_folder.read_genesis()
         except (TicketError, StoreError):  # `check_folder` reports this.
             run_id = None

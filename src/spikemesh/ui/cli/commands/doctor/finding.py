@@ -14,7 +14,7 @@ State = Literal["ok", "note", "error"]
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one check.
 
-    This is not a `Notice`, because it also reports checks that pass, and because it carries an exit code.
+    Unlike a `Notice`, with which a running node reports problems, it also covers checks that pass and has an exit code.
 
     Attributes:
         name: What was checked, such as "disk".

@@ -1,4 +1,9 @@
-"""Checks of a node's folder for `spikemesh doctor`. They load each file with the code that `spikemesh join` uses."""
+"""Checks of a node's folder for `spikemesh doctor`. They load each file with the code that `spikemesh join` uses.
+
+Every check takes the folder and the *genesis*, the run's immutable definition. It yields an `ok` or a `note`, or
+nothing. For a problem that would prevent joining it raises, and `check_folder` turns the exception into an error
+finding.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ def check_folder(run: RunFolder) -> Iterator[Finding]:
 
 
 def check_small_files(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Compare the small files with their backups."""
+    """Compare the small files, of which the node keeps a second copy, with those copies."""
     from spikemesh.run.damage import find_damaged_files
 
     paths = [] if run.is_running else [damage.fields["path"] for damage in find_damaged_files(run)]
@@ -71,7 +76,7 @@ def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Check the initial weights, the records and the merged model."""
+    """Load the initial weights (`theta0`) and the ledger, which is the node's copy of the updates and their sum."""
     from spikemesh.run.merged_weights import read_initial_tensors, read_records
     from spikemesh.run.startup import load_ledger
     from spikemesh.swarm.store import Store
@@ -95,7 +100,7 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Read each restore point whole."""
+    """Read each restore point (an older merged model that the node keeps) to its end, to detect damage."""
     from spikemesh.run.restore.file import verify_point
     from spikemesh.run.restore.points import list_points
 
@@ -103,12 +108,12 @@ def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         try:
             verify_point(point.path, genesis)
         except (StoreError, TicketError) as error:
-            if point.path.exists():  # A running node may have rotated it meanwhile.
+            if point.path.exists():  # A running node may have deleted it meanwhile.
                 yield note("restore points", error.problem, "The node does not need it to run.")
 
 
 def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Check the saved optimizer state, and the files of an attached worker."""
+    """Check the saved optimizer state, and the files of a worker that trains with `spikemesh.attach`."""
     from spikemesh.diloco.attached_model import read_local_file, read_progress
     from spikemesh.diloco.rounds.saved_state import open_state
 

@@ -89,6 +89,7 @@ def check_clock(folder: Path, now_s: float, jumped_s: float) -> Finding:
     hint = "Correct the clock. It affects logs, pauses and the rotation of restore points, but not the model."
     if abs(jumped_s) > 1.0:
         return note("clock", f"the clock jumped by {jumped_s:+.0f} s during the checks", hint)
+    # Without a time server, the only evidence of a slow clock is a file that is dated in the future.
     newest_s = 0.0
     for path in (Path(__file__), *folder.glob("*")):
         with contextlib.suppress(OSError):  # A running node keeps renaming its temporary files.
