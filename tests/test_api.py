@@ -218,6 +218,7 @@ def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
     assert decode_ticket(run.ticket).run_id.hex() == run.id
 
 
+@pytest.mark.long
 def test_public_docstring_examples_run(tmp_path: Path) -> None:
     """Lazy exports appear in dir(), have docstrings, and their examples run. Each example builds on the last."""
     assert set(spikemesh.__all__) <= set(dir(spikemesh))

@@ -385,6 +385,7 @@ class FaultInjector:
         return run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.parametrize(("out", "exchanges"), [("out", True), ("out", False), ("out.safetensors", True)])
 def test_any_io_error_leaves_the_old_or_the_new_output(

@@ -45,6 +45,7 @@ def get_difference_names(report: VerifyReport) -> list[str]:
     return [difference.tensor for difference in report.differences]
 
 
+@pytest.mark.long
 @given(cases(huge=False))
 def test_every_merge_verifies(case: Case) -> None:
     with temp_folder() as folder:

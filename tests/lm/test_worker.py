@@ -18,6 +18,8 @@ from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker
 from tests import hang
 
+pytestmark = pytest.mark.long
+
 
 def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A large model does not fit in memory twice, and the garbage collector may not run by itself for a long time."""

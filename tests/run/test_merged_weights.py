@@ -176,6 +176,7 @@ def test_missing_files_are_reported(folder: Path) -> None:
         read_merged_weights(folder)
 
 
+@pytest.mark.long
 def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=1)
     with spikemesh.join(run, bind="127.0.0.1:0") as running:

@@ -105,6 +105,7 @@ def test_only_idle_is_rejected_without_proc_stat(
     assert code == 2 and "--only-idle" in err and "fixed hours instead (--hours)" in " ".join(err.split())
 
 
+@pytest.mark.long
 def test_node_stops_cleanly_at_its_time_limit(
     run: Run,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,

@@ -78,6 +78,7 @@ def test_second_join_names_the_call_that_stops_the_first(folder: Path) -> None:
     spikemesh.join(folder, bind=address).leave()  # The port is free again, although `node` still exists.
 
 
+@pytest.mark.long
 def test_leave_raises_if_another_process_runs_the_node(folder: Path) -> None:
     spikemesh.open(folder).leave()
     with folder_lock(folder), pytest.raises(StoreBusy, match="another process"):
@@ -92,6 +93,7 @@ def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.M
         assert node.ticket and node.name == "original"
 
 
+@pytest.mark.long
 def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
     for name in ("status.json", "dataset.json", "peers.json", "pause.json", "port", "ticket", "events.jsonl"):
         (folder / name).write_bytes(b'{"\xff')
@@ -99,6 +101,7 @@ def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
     train(folder)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "key"), [("status.json", "run_name"), ("dataset.json", "data")])
 def test_invalid_utf8_in_a_value_is_tolerated(folder: Path, name: str, key: str) -> None:
     data = json.dumps(json.loads((folder / name).read_text()) | {key: "DAMAGE"}).encode()
@@ -106,6 +109,7 @@ def test_invalid_utf8_in_a_value_is_tolerated(folder: Path, name: str, key: str)
     train(folder)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["identity.key", "invite.key", "admin key"])
 def test_doctor_and_join_name_a_truncated_key(
     folder: Path, doctor: Any, name: str, monkeypatch: pytest.MonkeyPatch
@@ -124,6 +128,7 @@ def test_trained_folder_has_only_kinds_of_files_whose_damage_is_tested(trained: 
     assert classify_files(trained)
 
 
+@pytest.mark.long
 def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
     (folder / "identity.key").unlink()
     code, complaints = doctor()
@@ -133,6 +138,7 @@ def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, ru
     assert "identity.key" not in read_log(folder)
 
 
+@pytest.mark.long
 def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811
     assert run("config", folder, "--new-identity")[0] == 0 and "identity.key" not in read_log(folder)
 
@@ -174,6 +180,7 @@ def test_changed_genesis_is_named_and_can_be_restored(
     assert spikemesh.generate(folder) == spikemesh.generate(trained)
 
 
+@pytest.mark.long
 def test_damaged_training_state_is_named_and_replaced(folder: Path, doctor: Any) -> None:
     for path in (folder / "optimizer").iterdir():
         path.write_bytes(path.read_bytes()[:-1])
@@ -182,6 +189,7 @@ def test_damaged_training_state_is_named_and_replaced(folder: Path, doctor: Any)
     assert str(folder / "optimizer") in read_log(folder)
 
 
+@pytest.mark.long
 def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
     (data := folder.with_name("data.txt")).write_text("words of my own, again and again\n" * 400)
     train(folder, data=data)
@@ -210,6 +218,7 @@ def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: P
     assert [entry["num_updates"] for entry in listed] == [None, None, 1]
 
 
+@pytest.mark.long
 def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Path) -> None:
     admin = spikemesh.open(folder)
     stats = admin.statistics()
@@ -221,6 +230,7 @@ def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Pat
     assert admin.statistics().worker.notices == ()
 
 
+@pytest.mark.long
 def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:  # noqa: F811
     async def open_and_close(node: RunFolder) -> None:
         async with open_node(node, node.read_config(), model=SPIKING_MODEL, contact=None):
@@ -236,6 +246,7 @@ def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> Non
     assert "files are damaged" in " ".join(run("status", folder)[1].split())
 
 
+@pytest.mark.long
 def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: Path, run: Run) -> None:  # noqa: F811
     ticket = create_tiny_run(tmp_path / "founder", text, buckets=[tmp_path / "shared"]).ticket
     command = ("doctor", ticket, "--folder", tmp_path / "new", "--bind", "127.0.0.1:0", "--relay", "none")

@@ -83,6 +83,7 @@ def test_every_truncation_is_rejected(kind: str, folder: Path) -> None:
         assert not is_readable(folder / NAMES[kind], VALID[kind][:length]), length
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", NAMES)
 @pytest.mark.parametrize("flip", [0xFF, 0x01])
 def test_bit_flips_never_crash_the_reader(kind: str, flip: int, folder: Path) -> None:

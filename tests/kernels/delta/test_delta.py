@@ -258,6 +258,7 @@ def test_position_coding_matches_reference(name: str, num_coordinates: int, kind
     assert decode(name, chunks) == decode("numpy", chunks) == expected
 
 
+@pytest.mark.long
 @compiled
 @settings(max_examples=300)
 @given(st.integers(1, 300), st.integers(0, delta.NUM_FORMS - 1), st.integers(0, 40), st.binary(max_size=40))
@@ -390,6 +391,7 @@ def results_equal(left: list[Array] | None, right: list[Array] | None) -> bool:
     return len(left) == len(right) and all(map(np.array_equal, left, right))
 
 
+@pytest.mark.long
 @compiled
 @settings(max_examples=100)
 @given(

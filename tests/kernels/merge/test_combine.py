@@ -74,6 +74,7 @@ def to_bytes(values: Sequence[float], dtype: DType) -> bytes:
 # ---- against the oracle ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @by_dtype
 @by_method
 @settings(max_examples=20)
@@ -372,6 +373,7 @@ def test_a_repeated_run_gives_the_same_bytes(case: MergeCase) -> None:
         assert combine(name, case) == combine(name, case)
 
 
+@pytest.mark.long
 @by_dtype
 @by_implementation
 def test_single_input_is_unchanged(implementation: str, dtype: DType) -> None:
@@ -387,6 +389,7 @@ def test_single_input_is_unchanged(implementation: str, dtype: DType) -> None:
         assert combine(implementation, case)[0] == expected
 
 
+@pytest.mark.long
 @by_dtype
 @settings(max_examples=20)
 @given(data=st.data())

@@ -22,6 +22,7 @@ by_implementation = pytest.mark.parametrize("implementation", COMPILED)
 by_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=lambda dtype: dtype.name)
 
 
+@pytest.mark.long
 @by_dtype
 @settings(max_examples=40)
 @given(data=st.data())
@@ -31,6 +32,7 @@ def test_matches_oracle_for_every_dtype(dtype: DType, data: st.DataObject) -> No
         assert scan(name, sample, dtype) == oracle.scan(sample, dtype)
 
 
+@pytest.mark.long
 @by_dtype
 @by_implementation
 def test_every_bit_pattern_of_small_dtypes(implementation: str, dtype: DType) -> None:

@@ -37,6 +37,7 @@ sizes = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMPILED)
 @settings(max_examples=25, deadline=None)
 @given(**sizes)

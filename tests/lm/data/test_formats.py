@@ -176,6 +176,7 @@ def datasets(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
     return module
 
 
+@pytest.mark.long
 def test_folder_from_save_to_disk(datasets: Any, tmp_path: Path) -> None:
     splits = {split: datasets.Dataset.from_dict({"text": texts}) for split, texts in SPLITS.items()}
     datasets.DatasetDict(splits).save_to_disk(tmp_path)

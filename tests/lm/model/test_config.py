@@ -33,6 +33,7 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
     assert losses[-1] < losses[0] - 1.5
 
 
+@pytest.mark.long
 def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
     model = initialize(FULL_CONFIG.replace(max_event=1), tokens, seed=3)
     assert_training_lowers_the_loss(model, tokens)

@@ -52,6 +52,7 @@ def test_torch_path_matches_the_compiled_kernels(
     assert {values.dtype for values in (logits, *list_floats(state))} == {dtype}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kernel_devices", [("cpu",), ()], ids=["compiled", "torch"])
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_autocast_uses_half_precision_only_around_matrices(
@@ -91,6 +92,7 @@ def test_bfloat16_currents_accumulate_in_float32(
     assert v.item() == 16 * 2**-9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_both_passes_stay_on_the_device_of_the_model(config: ModelConfig, checkpointing: bool) -> None:
     """The meta device substitutes for a GPU. It has no values, so anything that would wait for a GPU fails."""

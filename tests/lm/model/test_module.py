@@ -20,6 +20,7 @@ from tests.lm.model.conftest import VARIANTS, perturb
 from tests.support.dense_model import DenseModel
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_logits_and_gradients_equal_those_of_the_equations(variant: str, tokens: npt.NDArray[np.int64]) -> None:
     model = perturb(initialize(VARIANTS[variant], tokens[:4], seed=3))
@@ -63,6 +64,7 @@ def test_model_is_causal(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> Non
             assert not torch.equal(logits[:, t:], expected[:, t:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("chunk_size", [1, 3, 16])
 def test_chunked_forward_matches_full_pass(model: SpikingLM, tokens: npt.NDArray[np.int64], chunk_size: int) -> None:
     # Use float64, because products of different sizes round differently and that could change an event.

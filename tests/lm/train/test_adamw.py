@@ -61,6 +61,7 @@ class SlicesOnly:
         return self._values[span]
 
 
+@pytest.mark.long
 def test_8_bit_steps_are_close_for_matrices_and_exact_for_the_rest() -> None:
     compact = Learner(8)
     full = Learner(32)

@@ -19,6 +19,7 @@ from spikemesh.lm.train.agreement import MAX_ERROR, MAX_LOSS_DIFFERENCE_BPB, com
 PLAN = DevicePlan(precision="bf16", micro_batch=64)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", PRESET_NAMES)
 def test_rounding_stays_well_within_the_limits(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """bf16 rounds more than fp16."""

@@ -45,6 +45,7 @@ class Machine:
             return plan_training(config, train_config, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("machine", "preset", "expected"),
     [
@@ -141,6 +142,7 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
         machine.plan(**options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("allow_fused", [False, True])
 @pytest.mark.parametrize("preset", ["25m", "1b", "10b"])
 def test_the_benchmark_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:

@@ -38,6 +38,7 @@ def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[flo
     return float(loss), {name: values.grad.flatten().clone() for name, values in model.named_parameters()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
 @pytest.mark.parametrize("changes", [{"fast_weight_heads": 0}, {"num_layers": 1}], ids=["deep", "fast_weights"])
 @pytest.mark.usefixtures("without_kernels")

@@ -52,6 +52,7 @@ def multiply_learning_rate(monkeypatch: pytest.MonkeyPatch, factor: float) -> No
     monkeypatch.setattr(AdamW, "step", lambda self, lr: step(self, factor * lr))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_evaluator", [False, True])
 @pytest.mark.parametrize("num_rounds", [10, 10_000])
 def test_500_times_the_learning_rate_publishes_nothing(

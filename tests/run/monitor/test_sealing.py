@@ -76,6 +76,7 @@ async def watch(node: Node) -> AsyncIterator[Watcher]:
         task.cancel()
 
 
+@pytest.mark.long
 @each_backend
 def test_stopped_sealer_is_reported_once_and_long_before_the_budget_fills(backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:

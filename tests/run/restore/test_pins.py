@@ -129,6 +129,7 @@ def test_a_model_with_a_known_wrong_sum_does_not_replace_the_pin_from_before_it(
     assert node.pinned_digests[-1] == digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attack", [sign_wrong_sum, disguise_erasure])
 def test_no_number_of_manifests_or_days_takes_the_oldest_pin_away(
     node: Keeping, attack: Callable[[Ledger], None]

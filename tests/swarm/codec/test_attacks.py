@@ -283,6 +283,7 @@ def test_random_bytes_raise_only_invalid_data(data: bytes) -> None:
             is_accepted(reencode, sign(data))
 
 
+@pytest.mark.long
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.text(max_size=100))
 def test_random_text_is_not_a_ticket(text: str) -> None:

@@ -149,6 +149,7 @@ def test_update_that_is_listed_many_times_is_added_and_subtracted_once() -> None
     assert list(iter_terms(padded, retracted)) == [(record.body, -1)]
 
 
+@pytest.mark.long
 @given(st.lists(branches(), min_size=2, max_size=3))
 def test_tallies_that_follow_each_change_equal_those_of_the_whole_history(steps: list[Branch]) -> None:
     shelf = Shelf()

@@ -10,6 +10,8 @@ from tests.swarm.crdt.model import NUM_HISTORIES, find_violation
 from tests.swarm.crdt.model.histories import run_history
 from tests.swarm.crdt.model.mutations import MUTATIONS
 
+pytestmark = pytest.mark.long
+
 NUM_QUICK_HISTORIES = 250
 
 FAULTS = {
@@ -32,7 +34,7 @@ FAULTS = {
     "seeds",
     [
         pytest.param(range(NUM_QUICK_HISTORIES), id="first"),
-        pytest.param(range(NUM_QUICK_HISTORIES, NUM_HISTORIES), id="remaining", marks=pytest.mark.long),
+        pytest.param(range(NUM_QUICK_HISTORIES, NUM_HISTORIES), id="remaining"),
     ],
 )
 def test_random_histories_have_every_fault_and_break_no_invariant(seeds: range) -> None:
@@ -42,7 +44,6 @@ def test_random_histories_have_every_fault_and_break_no_invariant(seeds: range) 
     assert faults.keys() == FAULTS
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_breaking_a_rule_makes_some_history_fail(mutation: str) -> None:
     assert find_violation(mutation) is not None

@@ -91,6 +91,7 @@ def test_one_comparison_sends_exactly_the_differences(
     assert not inserts or nodes[0] == nodes[1] == make_replica(shared | first | second)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second"), [(slice(0), slice(2000)), (slice(2000), slice(0)), (slice(5500), slice(500, None))]
 )

@@ -54,6 +54,7 @@ def measure_delivery_s(prepare: Callable[[Node], None], num_announced: int, invi
     return spent_s
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("invite", [None, INVITE], ids=["followers", "members that have not published"])
 def test_withheld_deltas_do_not_delay_contributors(invite: Identity | None) -> None:
     """Each Sybil announces a valid update to both nodes, and ignores requests for its delta."""

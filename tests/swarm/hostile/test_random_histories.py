@@ -37,9 +37,8 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
 """Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""
 
 
-@pytest.mark.parametrize(
-    "seeds", [SHORT_SEEDS, pytest.param(range(30, 400), marks=pytest.mark.long)], ids=["short", "long"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [SHORT_SEEDS, range(30, 400)], ids=["short", "long"])
 def test_no_history_breaks_an_invariant(seeds: Sequence[int], caplog: pytest.LogCaptureFixture) -> None:
     events = Counter[str]()
     for seed in seeds:

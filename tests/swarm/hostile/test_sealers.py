@@ -51,6 +51,7 @@ def test_current_sealers_forgery_is_adopted_and_reported(backend: Backend) -> No
     run_scenario(scenario, backend, is_public=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reset", ["old", "new"])
 def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, reset: str) -> None:
     """It signs more manifests than a node reads in one poll of a bucket, and validates a guest."""

@@ -108,11 +108,12 @@ def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, 
 
 
 def start_rounds(node: Node, folder: Path) -> RoundManager:
-    rounds = RoundManager(node=node, num_rounds=100, folder=folder)
+    rounds = RoundManager(node=node, num_rounds=100, folder=folder, get_pause_reason=lambda: None)
     rounds.start()
     return rounds
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
 @pytest.mark.parametrize(("num_members", "num_rounds", "num_updates"), [(4, 6, 19), (1, 1, 1)], ids=["a1", "a2"])
 def test_a1_a2_forged_snapshot_is_never_adopted(

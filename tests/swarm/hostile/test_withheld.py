@@ -84,6 +84,7 @@ def test_oldest_overdue_download_is_canceled_at_the_limit(tmp_path: Path) -> Non
     run_in_cluster(tmp_path, scenario)
 
 
+@pytest.mark.long
 def test_pushes_prefer_contributors_that_are_not_slow(tmp_path: Path) -> None:
     """Twelve other contributors are slow and forward nothing."""
 

@@ -68,6 +68,7 @@ def test_archive_moves_across_pages_and_restarts(monkeypatch: pytest.MonkeyPatch
         check_blobs(current, list_deltas(PAIRS))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_common", [100, PAGE_RECORDS, 700])
 def test_loser_of_a_race_keeps_its_updates_and_deletes_its_pages(num_common: int) -> None:
     loser = open_ledger(MemoryStore())

@@ -115,6 +115,7 @@ def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
     run_in_mesh("gossip", scenario)
 
 
+@pytest.mark.long
 @each_backend
 def test_members_train_without_a_sealer_until_the_budget_is_full(tmp_path: Path, backend: str) -> None:
     """Members join, train, leave and return while the sealer is offline. They pause, and resume when it is back."""

@@ -82,6 +82,7 @@ def test_buffers_survive_sealing_and_pruning(backend: str) -> None:
     run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("seed", range(3))
 def test_concurrent_updates_and_racing_sealers_converge(backend: str, seed: int) -> None:

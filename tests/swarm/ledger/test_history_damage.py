@@ -65,6 +65,7 @@ def flip_in_key(path: Path) -> None:
     path.write_bytes(data.replace(key, key[:-1] + bytes([key[-1] ^ 1])))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damage", [flip_in_key, truncate, delete])
 @pytest.mark.parametrize("is_running", [False, True], ids=["at the start", "while running"])
 def test_damaged_index_is_rebuilt(tmp_path: Path, image: Path, damage: Damage, is_running: bool) -> None:

@@ -60,6 +60,7 @@ def make_pooled_zero(folder: Path) -> Accumulator:
 ONES = Delta(SIZE, np.arange(SIZE), np.ones(SIZE, np.int32))
 
 
+@pytest.mark.long
 @each_backend
 def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(tmp_path: Path, backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:

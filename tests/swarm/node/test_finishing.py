@@ -16,6 +16,7 @@ from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 EXIT_TIMEOUT_S = 60.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_workers_leave_with_equal_digests_before_the_timeout(seed: int) -> None:
     rng = random.Random(seed)

@@ -86,6 +86,7 @@ def test_missing_deltas_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     run_in_cluster(tmp_path, scenario)
 
 
+@pytest.mark.long
 def test_slow_peer_set_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A set that is over the limit is cleared before the next download, which adds only a few peers."""
     monkeypatch.setattr(transfer, "MAX_SLOW_PEERS", 1)

@@ -54,6 +54,7 @@ async def start_sealers(mesh: Mesh, count: int, **options: object) -> list[Node]
     return nodes
 
 
+@pytest.mark.long
 @each_backend
 def test_updates_from_the_sealers_absence_are_sealed_in_causal_order(backend: str) -> None:
     """Two members take turns, so each update builds on the previous one. The sealer gets them in any order."""
@@ -103,6 +104,7 @@ def test_admin_key_alone_makes_no_node_seal() -> None:
     run_in_mesh("gossip", scenario)
 
 
+@pytest.mark.long
 @each_backend
 def test_one_sealer_seals_until_it_leaves_and_then_the_next_steps_in(backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
@@ -131,6 +133,7 @@ def test_one_sealer_seals_until_it_leaves_and_then_the_next_steps_in(backend: st
     run_in_mesh(backend, scenario)
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("num_seals", [1, 4], ids=["within the archive", "beyond the archive"])
 def test_updates_of_the_loser_of_a_race_return_or_are_pinned(backend: str, num_seals: int) -> None:

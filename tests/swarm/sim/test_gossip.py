@@ -66,6 +66,7 @@ def test_stalled_delta_does_not_block_other_records() -> None:
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.long
 def test_node_can_join_when_all_peer_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "MAX_PEERS", 4)
 

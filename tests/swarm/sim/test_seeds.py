@@ -12,6 +12,8 @@ import pytest
 from tests.hang import HANG_S
 from tests.support.sim import simulate
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -23,7 +25,6 @@ def simulate_in_subprocess(seed: int, hash_seed: int) -> str:
     return output.strip()
 
 
-@pytest.mark.long
 def test_same_seed_gives_the_same_trace_across_processes() -> None:
     assert simulate_in_subprocess(3, hash_seed=1) == simulate_in_subprocess(3, hash_seed=2) != ""
 

@@ -78,6 +78,7 @@ def test_damage_that_would_hide_rows_is_detected(closed: Path, table: bytes, col
         Store.open(closed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_any_changed_byte_is_detected_or_harmless(closed: Path, seed: int) -> None:
     with Store.open(closed) as store:

@@ -54,6 +54,7 @@ def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode
     assert num_failed > 0.8 * num_calls  # SQLite may ignore the other errors, as in a WAL checkpoint.
 
 
+@pytest.mark.long
 def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> None:
     """Files are synced before a rename, and renames before an acknowledgment, also just after a kill and restart."""
     unsynced: set[str] = set()

@@ -63,6 +63,7 @@ def fill(store: Store, call: Callable[[Store, int], None]) -> int:
     raise AssertionError("the disk never filled up")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", CALLS)
 def test_full_disk_loses_nothing_and_retry_succeeds(disk: Path, call: Callable[[Store, int], None]) -> None:
     with Store.open(disk / "node") as store:
@@ -94,6 +95,7 @@ def test_file_size_limit_loses_nothing(folder: Path, call: Callable[[Store, int]
         assert read_contents(store) == after
 
 
+@pytest.mark.long
 def test_creating_a_store_on_a_full_disk_raises(disk: Path) -> None:
     (disk / "more").write_bytes(bytes(2_000_000))
     with pytest.raises(StoreFull, match=str(disk)):
@@ -104,6 +106,7 @@ def test_creating_a_store_on_a_full_disk_raises(disk: Path) -> None:
         store.blobs.put(b"blob")
 
 
+@pytest.mark.long
 def test_read_only_disk_raises_on_open_and_write(disk: Path) -> None:
     Store.open(disk / "node").close()
     make_read_only(disk)

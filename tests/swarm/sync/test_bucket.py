@@ -283,6 +283,7 @@ def test_genesis_is_fetched_and_verified_by_run_id(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
+@pytest.mark.long
 def test_junk_objects_do_not_starve_a_valid_record() -> None:
     """Each poll reads a bounded number of objects, and reads none again while others are still unread."""
     num_polls = 6
@@ -305,6 +306,7 @@ def test_junk_objects_do_not_starve_a_valid_record() -> None:
     run_in_mesh("bucket", scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prunes_bucket", [False, True], ids=["bucket keeps deltas", "bucket prunes deltas"])
 def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> None:
     """Every node has the smallest budget. The bucket's owner may delete the deltas that a snapshot covers."""

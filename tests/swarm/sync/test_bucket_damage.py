@@ -67,6 +67,7 @@ def test_matrix_has_every_kind_of_object(tmp_path: Path) -> None:
     run_in_bucket(tmp_path, scenario)
 
 
+@pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", NEEDED)
 def test_member_heals_an_object_before_anyone_needs_it(tmp_path: Path, kind: str, damage: Damage) -> None:
@@ -90,6 +91,7 @@ def test_member_heals_an_object_before_anyone_needs_it(tmp_path: Path, kind: str
     run_in_bucket(tmp_path, scenario)
 
 
+@pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", NEEDED)
 def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
@@ -121,6 +123,7 @@ def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
     run_in_bucket(tmp_path, scenario)
 
 
+@pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", SUPERSEDED)
 def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: str, damage: Damage) -> None:

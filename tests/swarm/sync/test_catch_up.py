@@ -48,6 +48,7 @@ async def start_wide_run(mesh: Mesh) -> Node:
     return admin
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize(("num_sealed", "by_chunks"), [(3, False), (PAGE_RECORDS + 4, True)])
 def test_joining_node_downloads_the_smaller_of_deltas_and_chunks(
@@ -84,6 +85,7 @@ def test_joining_node_receives_little_more_than_the_history_and_the_chunks() -> 
     run_in_mesh("gossip", scenario)
 
 
+@pytest.mark.long
 @each_backend
 def test_node_that_has_the_tail_downloads_only_the_last_page_of_a_new_manifest(backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
@@ -101,6 +103,7 @@ def test_node_that_has_the_tail_downloads_only_the_last_page_of_a_new_manifest(b
     run_in_mesh(backend, scenario)
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("interruption", ["restart", "newer manifest", "both"])
 def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> None:
@@ -129,6 +132,7 @@ def test_chunk_download_does_not_start_over(backend: str, interruption: str) -> 
     run_in_mesh(backend, scenario, genesis=WIDE_GENESIS)
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("failure", ["outage", "pruned delta"])
 def test_partial_download_is_given_up_only_if_the_newer_deltas_are_gone(backend: str, failure: str) -> None:

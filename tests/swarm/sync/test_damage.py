@@ -255,6 +255,7 @@ def test_running_node_survives_a_damaged_file(tmp_path: Path, kind: str, number:
     run_in_mesh("gossip", scenario, tmp_path)
 
 
+@pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("kind", ["chunk", "page", "tail delta"])
 def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, backend: str, kind: str) -> None:

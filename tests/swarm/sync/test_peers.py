@@ -6,6 +6,8 @@ import asyncio
 import random
 from pathlib import Path
 
+import pytest
+
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import make_push
 from spikemesh.swarm.events import EventBus
@@ -96,6 +98,7 @@ def test_redial_rate_follows_the_fraction_of_lost_peers() -> None:
     assert all(recovered.choose_lost() is None for _ in range(1000))
 
 
+@pytest.mark.long
 def test_nodes_converge_within_three_periods_after_a_long_partition(tmp_path: Path) -> None:
     cut = False
 

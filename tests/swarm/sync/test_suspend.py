@@ -92,6 +92,7 @@ def test_time_limit_includes_suspended_time(fake_time: SuspendableTime) -> None:
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.long
 def test_gossip_and_bucket_sync_soon_after_resume(fake_time: SuspendableTime, tmp_path: Path) -> None:
     def with_bucket(node: Node) -> None:
         client = BucketClient(Bucket(str(tmp_path / "bucket")), run_inline)

@@ -53,6 +53,7 @@ def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> 
     assert code == 8 and "'body'" in err and "only the column 'text'" in err and "--column" not in err
 
 
+@pytest.mark.long
 def test_python_accepts_a_data_shard_as_the_messages_write_it(node: RunFolder) -> None:
     with spikemesh.join(node.path, data_shard="1/12", train=False, bind="127.0.0.1:0"):
         assert node.read_config().data_shard == "1/12"

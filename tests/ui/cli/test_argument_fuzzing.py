@@ -300,6 +300,7 @@ def check(workdir: Workdir, line: CommandLine) -> None:
         assert code != 2, f"left behind: {new}; {output}"
 
 
+@pytest.mark.long
 @settings(max_examples=80)
 @given(command_lines((*ADMIN_SUBCOMMANDS, "ticket"), ["run"]))
 def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
@@ -307,6 +308,7 @@ def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, 
     check(workdir, line)
 
 
+@pytest.mark.long
 @settings(max_examples=420)
 @given(command_lines())
 def test_generated_arguments_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:

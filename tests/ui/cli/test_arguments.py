@@ -105,6 +105,7 @@ def test_long_ticket_is_not_treated_as_path(run: Run, tmp_path: Path) -> None:
     assert run("doctor", ticket[:-9])[0] == 3
 
 
+@pytest.mark.long
 def test_busy_requested_port_is_an_error(run: Run, new_run: RunFolder) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", 0))
@@ -274,6 +275,7 @@ def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
     assert code == 2 and f"{preset}: d_model" in err
 
 
+@pytest.mark.long
 def test_options_are_not_saved_if_the_run_does_not_fit(
     run: Run, new_run: RunFolder, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -109,6 +109,7 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
     assert code == 1 and "in fp16 disagrees with the CPU in fp32" in err and "(--precision fp32)" in err
 
 
+@pytest.mark.long
 def test_join_refuses_a_model_that_does_not_fit_before_downloading_it(
     preset: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,8 @@ from spikemesh.ui.cli import SUBCOMMANDS
 from tests.hang import HANG_S
 from tests.ui.cli.conftest import Run
 
+pytestmark = pytest.mark.long
+
 SCRIPT = Path(sys.executable).parent / "spikemesh"
 
 
@@ -56,7 +58,6 @@ def test_candidates(run: Run, monkeypatch: pytest.MonkeyPatch, shell: str, line:
     assert (code, err, sorted(candidates)) == (0, "", sorted(expected))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("shell", "line", "expected"),
     [("bash", "", SUBCOMMANDS), ("bash", "init --", ["init"]), ("zsh", "join --", ["join"])],
@@ -68,7 +69,6 @@ def test_completion_imports_only_what_it_needs(shell: str, line: str, expected: 
     assert set(re.findall(r"import 'spikemesh\.ui\.cli\.commands\.(\w+)'", result.stderr)) == set(expected)
 
 
-@pytest.mark.long
 def test_tab_completes_in_bash(tmp_path: Path) -> None:
     (tmp_path / "corpus.txt").touch()
     environment = os.environ | {"HOME": str(tmp_path), "PATH": f"{SCRIPT.parent}:{os.environ['PATH']}", "TERM": "dumb"}

@@ -65,6 +65,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield folder
 
 
+@pytest.mark.long
 def test_healthy_node_passes(doctor: Callable[..., Report], node: RunFolder) -> None:
     before = sorted(path.name for path in node.path.iterdir())
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
@@ -123,6 +124,7 @@ def test_too_little_memory(tmp_path: Path) -> None:
     assert available_memory_bytes(tmp_path) == 8000 * 1024
 
 
+@pytest.mark.long
 def test_a_model_that_does_not_fit(
     doctor: Callable[..., Report], node: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +133,7 @@ def test_a_model_that_does_not_fit(
     assert code != 0 and "only 1 B" in findings["capacity"]["message"]
 
 
+@pytest.mark.long
 def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
     code, findings = doctor("--folder", disk / "node", "--bind", "127.0.0.1:0")
     assert (
@@ -138,6 +141,7 @@ def test_a_full_disk(doctor: Callable[..., Report], disk: Path) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_read_only_disk(doctor: Callable[..., Report], disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "BASE_DISK_BYTES", 1000)
     folder = create_fake_run(disk / "node").path
@@ -157,6 +161,7 @@ def test_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [finding.state for finding in machine.check_disk(tmp_path)] == ["ok", "note"]
 
 
+@pytest.mark.long
 def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
     for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("node.sqlite", "folder", b"y" * 5000)):
         broken = tmp_path / name
@@ -167,6 +172,7 @@ def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_pat
         assert code == 6 and findings[finding]["state"] == "error" and "damaged" in findings[finding]["message"]
 
 
+@pytest.mark.long
 def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder) -> None:
     with contextlib.closing(sqlite3.connect(node.path / "node.sqlite")) as database:
         database.execute("DROP TABLE value")
@@ -179,6 +185,7 @@ def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder
     )
 
 
+@pytest.mark.long
 def test_folder_in_use_is_ok(doctor: Callable[..., Report], node: RunFolder) -> None:
     with Store.open(node.path):
         code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
@@ -202,6 +209,7 @@ def test_clock_check_ignores_files_that_a_running_node_renames(
     assert machine.check_clock(node.path, time.time() + 1, 0.0).state == "ok"
 
 
+@pytest.mark.long
 def test_missing_initial_weights(doctor: Callable[..., Report], node: RunFolder) -> None:
     with Store.open(node.path) as store:
         store.blobs.delete(node.read_genesis().init_hash)
@@ -220,6 +228,7 @@ def test_invalid_arguments(run: Run, tmp_path: Path) -> None:
 # Network checks
 
 
+@pytest.mark.long
 def test_a_port_in_use(doctor: Callable[..., Report], tmp_path: Path) -> None:
     """A busy port is an error if it was requested. If it is only the node's previous port, another is picked."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
@@ -246,6 +255,7 @@ def make_ticket(run_id: bytes, *addresses: str) -> str:
     return encode_ticket(run_id, [PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=addresses)])
 
 
+@pytest.mark.long
 def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
     new = ("--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
     code, findings = doctor(make_ticket(node.read_run_id(), "127.0.0.1:9"), *new)
@@ -260,6 +270,7 @@ def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_p
     assert peer["state"] == "note" and peer["message"]
 
 
+@pytest.mark.long
 def test_unreachable_peers_are_only_a_note_after_joining(doctor: Callable[..., Report], node: RunFolder) -> None:
     node.write_peers((PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",)),))
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
@@ -268,6 +279,7 @@ def test_unreachable_peers_are_only_a_note_after_joining(doctor: Callable[..., R
     )
 
 
+@pytest.mark.long
 def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
     folder = tmp_path / "first"
     bucket = tmp_path / "bucket"
@@ -284,6 +296,7 @@ def test_reachable_bucket_is_sufficient(doctor: Callable[..., Report], run: Run,
     assert "mounted" in findings["peers"]["hint"] and "reachable" not in findings
 
 
+@pytest.mark.long
 def test_ticket_without_address_fails_like_join(doctor: Callable[..., Report], run: Run, tmp_path: Path) -> None:
     arguments = (make_ticket(bytes(32)), "--folder", tmp_path / "new", "--bind", "127.0.0.1:0")
     code, findings = doctor(*arguments)
@@ -328,6 +341,7 @@ def test_silent_peer(doctor: Callable[..., Report], node: RunFolder, tmp_path: P
     assert code == 4 and findings["peers"]["state"] == "error"
 
 
+@pytest.mark.long
 def test_peer_with_other_protocol_version(node: RunFolder) -> None:
     async def scenario() -> list[Any]:
         builder = EndpointBuilder()

@@ -164,6 +164,7 @@ def test_adapter_is_refused(run: Run, files: Path) -> None:
     assert not list(files.glob("out*"))
 
 
+@pytest.mark.long
 def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
     (files / "small").mkdir()
     with small_disk(files / "small", "5m") as disk:

@@ -85,6 +85,7 @@ def test_merge_with_another_layout_has_no_index() -> None:
     assert INDEX_NAME in read_bits(merge("whole", half, no_expand=True, dtype="f32"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changes", [{"shuffle_seed": 1}, {"density": 0.5}, {"density": 1.0}])
 def test_different_blocks_are_merged_by_dense_indices(run: Run, changes: dict[str, Any]) -> None:
     a = save(0)

@@ -171,6 +171,7 @@ def test_ignored_sighup_stays_ignored() -> None:
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 
+@pytest.mark.long
 def test_missing_folder_or_bucket_is_reported(tmp_path: Path, run: Callable[..., object]) -> None:
     create_fake_run(tmp_path / "mine")
     nowhere = encode_ticket(bytes(32), [PeerAddress(id=Identity(bytes(31) + b"\1").id)])

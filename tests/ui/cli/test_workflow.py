@@ -13,6 +13,8 @@ import pytest
 from tests.run.moderated import train
 from tests.ui.cli.conftest import Run
 
+pytestmark = pytest.mark.long
+
 PURE_LIF = [
     "model.max_event=1",
     "model.gate=false",

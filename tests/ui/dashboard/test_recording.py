@@ -87,6 +87,7 @@ def test_probing_the_lock_does_not_keep_a_node_from_starting(tmp_path: Path, mon
             assert lock.is_locked(tmp_path)
 
 
+@pytest.mark.long
 def test_busy_swarm_is_in_sync_until_it_splits_or_a_peer_falls_behind() -> None:
     cut: set[frozenset[bytes]] = set()
 
