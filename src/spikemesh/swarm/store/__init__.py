@@ -1,9 +1,7 @@
-"""A node's durable storage for weight updates.
+"""A node's crash-safe storage: files named by their hash (*blobs*), signed updates (*records*) and key-value pairs.
 
-It holds blobs, records and a few key-value pairs.
-
-The store treats all of these as opaque bytes. `docs/design/store.md` lists the store's invariants, and explains how the
-order of writes preserves those invariants in a crash.
+The store treats all of these as opaque bytes. The node writes through `Store`, and commands read through
+`open_store_view`, even while the node runs. `docs/design/store.md` has the invariants and the order of writes.
 """
 
 from spikemesh.swarm.store.blobs import BlobStore, get_blob_path

@@ -1,4 +1,11 @@
-"""Content-addressed storage. Each blob is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`."""
+"""Content-addressed storage for a node's large data, such as deltas and the initial weights.
+
+Each *blob* is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`. A renamed file survives a power failure
+only once its folder has been synced too, so the store tracks which subfolders still need an fsync.
+
+*Scanning* a subfolder deletes the temporary files that a crash left there, and adds its blobs to `total_bytes`. So that
+a large store opens quickly, most of its subfolders are scanned later, but always before they are first changed.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +29,7 @@ from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, map_file
 HASH_BYTES = 32
 
 FILES_PER_SCAN = 8192
-"""Opening a store examines about this many files. A larger store's other subfolders are examined when they are used."""
+"""Opening a store scans about this many files, and so does each use of `total_bytes` until all are scanned."""
 
 _SUBFOLDER_NAME = re.compile("[0-9a-f]{2}")
 _BLOB_NAME = re.compile("[0-9a-f]{64}")
@@ -151,7 +158,7 @@ class BlobStore:
             self._total_bytes -= num_bytes
 
     def set_aside(self, digest: bytes) -> None:
-        """Move a blob to `corrupt_folder`, where its owner can still find it."""
+        """Move a blob to `corrupt_folder` instead of deleting it, so that the user can still recover it."""
         path = self._path(digest)
         with os_errors("moving", path), self._lock, contextlib.suppress(FileNotFoundError):
             self._set_aside(path)
@@ -171,7 +178,7 @@ class BlobStore:
             num_files += self._scan(self._folder / name)
 
     def _scan(self, subfolder: Path) -> int:
-        """Before this process changes a subfolder, clean it and add up its blobs. Return how many were added."""
+        """Scan a subfolder and return its number of blobs, or return 0 if it has been scanned already."""
         if subfolder.name not in self._unscanned:
             return 0
         remove_temp_files(subfolder)
@@ -184,6 +191,7 @@ class BlobStore:
         return get_blob_path(self._folder, digest)
 
     def _write(self, digest: bytes, data: Blob) -> None:
+        """Store `data`, unless an intact copy exists. A damaged copy is replaced."""
         path = self._path(digest)
         with os_errors("writing", path):
             is_intact = False

@@ -1,8 +1,8 @@
-"""The store's SQLite database. All threads share one connection, guarded by one lock.
+"""The SQLite database behind `Store`: opening it, transactions, and detecting damage.
 
-SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when the row is read.
-
-The `record` table holds encoded records, and the `value` table holds key-value pairs.
+The `record` table holds signed updates as bytes (*records*), and the `value` table holds key-value pairs, such as the
+current manifest. SQLite does not detect damage inside a value, so each row carries a BLAKE3 hash that is verified when
+the row is read. All threads share one connection, guarded by one lock.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ WRITE_VERSION = 18
 SCHEMA_FORMAT = 47
 
 OPEN_DATABASES: WeakValueDictionary[Path, Database] = WeakValueDictionary()
-"""The databases that this process has open, by resolved path."""
+"""The databases that this process has open, by resolved path. `view.py` borrows their connections."""
 
 
 class Database:
@@ -95,7 +95,10 @@ class Database:
         self._checkpoint()
 
     def _checkpoint(self) -> None:
-        """Copy all commits into the main file, because SQLite silently ignores a log from its first damaged byte on."""
+        """Copy all commits from the write-ahead log into the main file.
+
+        SQLite silently ignores a log from its first damaged byte on, so commits that stayed there could vanish.
+        """
         with contextlib.suppress(sqlite3.OperationalError):  # The commits are durable, and the next one tries again.
             self._connection.execute("PRAGMA wal_checkpoint(FULL)").fetchall()
 
@@ -153,7 +156,10 @@ def check_format(path: Path, connection: sqlite3.Connection) -> None:
 
 
 def _check_header(path: Path) -> None:
-    """Raise `StoreCorrupt` for the damage that SQLite would take for a newer file format."""
+    """Raise `StoreCorrupt` for the damage that SQLite would take for a newer file format.
+
+    The highest write version that SQLite defines is 2, and the highest schema format is 4.
+    """
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         header = file.read(SCHEMA_FORMAT + 1)
         if len(header) > SCHEMA_FORMAT and (header[WRITE_VERSION] > 2 or header[SCHEMA_FORMAT] > 4):

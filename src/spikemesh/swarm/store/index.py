@@ -1,7 +1,12 @@
-"""The table that finds a record in a long history, in an SQLite file of its own.
+"""An SQLite file that says where in the history a record (a signed update) is.
 
-It is only a cache of the history's pages. Unlike the node's database, it is therefore neither synced after each write
-nor verified at startup, and a damaged one is simply replaced. See `spikemesh.swarm.codec.pages`.
+For each arriving update, a node must know whether the history has it already, and a long history does not fit in
+memory. The history is stored as *pages* of 256 records. The table `entry` maps a *key*, which is derived from a
+record's id or from its delta's hash, to the page (named by the start of its hash) and the record's offset on that page.
+The table `page` lists the pages that have been indexed.
+
+`codec.pages.PageIndex` fills and searches this file, and can rebuild it from the pages. Unlike the node's database, the
+file is therefore neither synced after each write nor verified at startup.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ CREATE TABLE IF NOT EXISTS entry (key BLOB, page BLOB, offset INTEGER, PRIMARY K
 
 
 class DiskKeyTable:
-    """A `KeyTable` on disk. The file is created at the first use, which comes with the first full page."""
+    """A thread-safe `KeyTable` on disk. The file is created at the first use, which comes with the first full page."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -31,6 +36,7 @@ class DiskKeyTable:
         self._connection: sqlite3.Connection | None = None
 
     def add(self, locations: Iterable[tuple[bytes, tuple[bytes, int]]], pages: Sequence[bytes]) -> None:
+        """Add `(key, (page, offset))` entries and mark `pages` as indexed, in one transaction."""
         rows = sorted((key, page, offset) for key, (page, offset) in locations)
         with self._connect("writing") as connection, connection:
             connection.executemany("INSERT OR IGNORE INTO entry VALUES (?, ?, ?)", rows)

@@ -1,6 +1,9 @@
 """The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
 
-It holds blobs, records in their order of arrival, and small byte strings (*values*) under a key.
+Large data, such as a delta, is a *blob*: a file that is named by the hash of its content. Signed updates (*records*)
+and small byte strings under a key (*values*), such as the manifest, are in an SQLite database. The store interprets
+none of them. Its main caller, `Ledger`, writes blobs first and then commits what refers to them, so a crash leaves at
+most unused blobs.
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ class Store:
 
     Attributes:
         folder: The node's folder.
-        blobs: The updates, the initial weights, and the pieces of the state that a sealer has signed.
-        pieces: Parts of downloads that are still in progress.
-        history_keys: Finds records in the pages of the history.
+        blobs: The deltas, the initial weights, and the parts of the history and of the sum that a manifest lists.
+        pieces: Parts of an unfinished download of the initial weights.
+        history_keys: The index that finds a record in the history without reading all of it.
         has_new_database: Whether the database was missing, empty or replaced when the store was opened.
     """
 
@@ -97,8 +100,7 @@ class Store:
     def add_records(self, records: Iterable[bytes]) -> None:
         """Append encoded records in one transaction, skipping those that are already stored.
 
-        The caller must first put each record's weight update in `blobs`, so that a crash cannot leave a record without
-        its update.
+        The caller must first put each record's delta in `blobs`, so that a crash cannot leave a record without one.
         """
         with self._database.transaction("adding records to") as connection:
             _insert(connection, records)
@@ -130,6 +132,7 @@ class Store:
 
 
 def _open_or_replace(path: Path) -> Database:
+    """Open the database if it is intact. Otherwise move it and its write-ahead log aside, and create an empty one."""
     with contextlib.suppress(StoreCorrupt), contextlib.ExitStack() as on_error:
         database = Database(path)
         on_error.callback(database.close)

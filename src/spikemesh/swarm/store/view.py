@@ -1,8 +1,20 @@
-"""Read a store without locking or changing it, even while a node in another process writes to it.
+"""Read a node's SQLite database without disturbing the node, which may be running and writing to it.
 
-A running node locks its database exclusively, so SQLite cannot open that file for a second process. The reader instead
-opens a private copy of the database and its write-ahead log (WAL). `docs/design/store.md` explains why the copy is
-consistent.
+Commands such as `export` get the current records and manifest this way, through `run/merged_weights.py`. A running node
+locks its database exclusively, so the file cannot simply be opened a second time. There are three cases:
+
+- The node runs in this process. We borrow its connection, and do not touch the file. Closing any descriptor of a file
+  drops all of a process's POSIX locks on that file, so opening and closing it here would unlock the node's database.
+- There is no write-ahead log (WAL), so the node has stopped cleanly. We read the file in place.
+- There is a WAL, so the node runs in another process or was killed. We read a temporary copy of both files.
+
+SQLite commits by appending the changed database pages to the WAL, one *frame* per page, and later writes those pages
+into the main file. A copy of the main file can therefore mix old and new pages. But we copy the WAL second, so it holds
+every page that changed during the first copy, and SQLite prefers a page in the WAL to the one in the main file. SQLite
+also ignores an unfinished commit at the end of the WAL, so the two copies together show exactly one commit.
+
+This fails only if SQLite starts the WAL over meanwhile, and overwrites its frames. SQLite first writes a new *salt* (a
+number that changes with each restart) into the WAL's header, so we notice, and raise `StoreBusy` for a retry.
 """
 
 from __future__ import annotations
@@ -21,6 +33,7 @@ from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
 from spikemesh.utils.files.scratch import get_temp_folder
 from spikemesh.utils.units import quote_path
 
+# Sizes and fields of the WAL's header and of a frame's header. A frame is its header followed by one page.
 # See "The Write-Ahead Log" in https://www.sqlite.org/fileformat2.html.
 WAL_HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
@@ -30,7 +43,10 @@ FRAME_SALT = slice(8, 16)
 
 
 class StoreView:
-    """The database as of one commit. Create it with `open_store_view`. See `Store` for the methods."""
+    """The database as of one commit. Create it with `open_store_view`.
+
+    `records` returns the encoded records in order of arrival, and `get_value` the bytes stored under a key, or None.
+    """
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.path = path
@@ -57,7 +73,7 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
         raise StoreCorrupt(f"{path} is missing.", hint=f"Rebuild it with `spikemesh join {quote_path(folder)}`.")
     database = OPEN_DATABASES.get(path)
     if database is not None:
-        # Closing any descriptor of a file drops all of this process's POSIX locks on it, including the node's.
+        # The node runs in this process, and its other threads wait for the database until the `with` block ends.
         opened = database.reading("reading")
     elif _read_wal_header(path) is None:
         opened = _open_in_place(path)
@@ -73,7 +89,10 @@ def open_store_view(folder: Path) -> Iterator[StoreView]:
 
 @contextlib.contextmanager
 def _open_in_place(path: Path) -> Iterator[sqlite3.Connection]:
-    """Open a database that was closed cleanly. With `immutable`, SQLite takes no lock and creates no file."""
+    """Open a database that was closed cleanly. With `immutable`, SQLite takes no lock and creates no file.
+
+    Nothing then keeps a node from starting and writing meanwhile, so a new modification time raises `StoreBusy`.
+    """
     modified_ns = path.stat().st_mtime_ns
     try:
         with contextlib.closing(_connect(path, "immutable=1")) as connection:
@@ -92,28 +111,35 @@ def _open_copy(path: Path) -> Iterator[sqlite3.Connection]:
             copy = Path(temp_folder, FILE_NAME)
             _copy_database(path, copy)
             connection = stack.enter_context(contextlib.closing(_connect(copy, "mode=ro")))
-            # This opens all files, so they can be unlinked now. A reader that is killed later leaves nothing behind.
+            # A first read makes SQLite open both files. They stay readable after the folder is deleted at the end of
+            # this block, so a reader that is killed later leaves nothing behind.
             connection.execute("BEGIN")
             connection.execute("PRAGMA user_version").fetchone()
         yield connection
 
 
 def _copy_database(path: Path, copy: Path) -> None:
-    """Copy the database, and then the WAL, which contains every page that may have changed during the first copy."""
+    """Copy the main file, and then the WAL. Raise `StoreBusy` if the WAL was started over or deleted meanwhile."""
     header = _read_wal_header(path)
     shutil.copyfile(path, copy)
     with contextlib.suppress(FileNotFoundError), _wal_path(path).open("rb") as wal, _wal_path(copy).open("wb") as out:
         out.writelines(_iter_current_wal(wal))
-    if header is None or _read_wal_header(path) != header:  # SQLite changes the header before it reuses the WAL.
+    if header is None or _read_wal_header(path) != header:
         raise _changed_error(path)
 
 
 def _iter_current_wal(wal: BinaryIO) -> Iterator[bytes]:
-    """Yield the header and the frames that belong to it. Leftover frames can be as large as the whole database."""
+    """Yield the WAL's header, and the frames that have the header's salt.
+
+    SQLite does not truncate the WAL when it starts over, so older frames with another salt may follow. SQLite would
+    ignore them, and they can be as large as the whole database, so they are not copied.
+    """
     header = wal.read(WAL_HEADER_BYTES)
     yield header
     page_bytes = int.from_bytes(header[WAL_PAGE_SIZE], "big")
-    frame_bytes = FRAME_HEADER_BYTES + min(page_bytes, 1 << 16)
+    frame_bytes = FRAME_HEADER_BYTES + min(
+        page_bytes, 1 << 16
+    )  # No page exceeds 64 KiB, even if the header is damaged.
     while frame := wal.read(frame_bytes):
         if frame[FRAME_SALT] != header[WAL_SALT]:
             return
