@@ -1,8 +1,12 @@
-"""The run's buffers: tensors outside the parameter vector, such as BatchNorm statistics. See decision 059.
+"""Merge the run's *buffers*: tensors outside the parameter vector, such as BatchNorm statistics. See decision 059.
 
 A sum of changes could make a variance negative. An update therefore carries the values themselves, and they are
-*blended* into the run's, which is a moving average. The result depends on the order, so the tail is always *folded* in
-the order of clocks and ids, starting from the buffers that the manifest has sealed.
+*blended* into the run's values as a moving average: `old + weight * (new - old)`, with the update's weight of at most
+1.
+
+The result depends on the order, and all nodes must get the same bits. Each node therefore starts from the buffers in
+the manifest (the *sealed* buffers), and blends in the tail's updates sorted by Lamport clock and id. This is called a
+*fold*.
 """
 
 from __future__ import annotations
@@ -113,6 +117,7 @@ class BufferFold:
         """Return the fold of exactly these updates into the same sealed buffers."""
         ordered = sorted(records, key=lambda record: (record.body.clock, record.id))
         ids = tuple(record.id for record in ordered)
+        # Keep the lengths that result from clearing ever more low bits. For 13 updates, they are 13, 12, 8 and 0.
         kept_lengths = {len(ids) >> bits << bits for bits in range(len(ids).bit_length() + 1)}
         valid_lengths = [length for length in self.prefixes if ids[:length] == self.ids[:length]]
         prefixes = {length: self.prefixes[length] for length in kept_lengths.intersection(valid_lengths)}
@@ -129,7 +134,7 @@ EMPTY_FOLD = BufferFold.start(NO_BUFFERS)
 
 
 def compute_model_digest(accumulator_digest: bytes, buffers: Buffers) -> bytes:
-    """Return the digest that nodes compare. Unless an update has set a buffer, it is that of the accumulator."""
+    """Return the digest that nodes compare. It is just the weights' digest until an update sets a buffer."""
     if buffers.ref is None:
         return accumulator_digest
     return blake3(accumulator_digest + buffers.ref.hash).digest()

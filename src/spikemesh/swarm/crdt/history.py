@@ -1,7 +1,11 @@
-"""The history: the ordered list of all updates that have been sealed, including those that were removed later.
+"""The history: the ordered list of all updates that manifests have listed, including those that were removed later.
 
-A long history does not fit in memory. It is therefore divided into *pages*, and `History` reads and searches its full
-pages through an injected `HistoryIndex`. A page is named by its hash, so one index serves every version of the history.
+Its items are *records*, which are signed updates. A long history does not fit in memory, so it is divided into *pages*
+of 256 records, each stored as a file (a *blob*) that is named by its hash. `History` keeps only the newest records in
+memory. This package does no I/O, so it reads and searches full pages through an injected `HistoryIndex`.
+
+One index serves every version of the history. A search can therefore return pages of other versions, which `History`
+ignores.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ PAGE_RECORDS = 256
 """The number of records on a page. Only the last page may have fewer."""
 
 KEY_BYTES = 16
-"""The size of the keys of an index, and of its names for pages. A collision would take about 2**60 hashes."""
+"""The size of an index's keys and page names. A key has 120 bits of hash, so a collision takes about 2**60 hashes."""
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -58,7 +62,7 @@ class History:
     Attributes:
         recent: The records after `pages`, which are in memory.
         pages: The full pages with which the history starts.
-        index: Knows the content of `pages`. Only a history without them may have none.
+        index: Reads and searches `pages`. It may be None only if `pages` is empty.
     """
 
     recent: tuple[Record, ...] = ()
@@ -123,7 +127,7 @@ class History:
         return count
 
     def describe_pages(self, length: int) -> tuple[BlobRef, ...]:
-        """Return the pages that would hold the first `length` records."""
+        """Return the hash and size of each page that would hold the first `length` records."""
         pages = list(self.pages[: length // PAGE_RECORDS])
         for start in range(len(pages) * PAGE_RECORDS, length, PAGE_RECORDS):
             records = self.iter_range(start, min(start + PAGE_RECORDS, length))

@@ -1,6 +1,11 @@
 """The manifest: a sealer's signed statement of the history, of which of its updates count, and of their sum.
 
-Manifests are never merged. The one with the highest rank wins. See docs/design/membership.md.
+A manifest lets nodes delete old deltas, and lets a newcomer download the sum instead. It holds only hashes: of the
+history in *pages* of 256 signed updates (*records*), and of the sum in *chunks* of 65,536 parameters. `ManifestBody` is
+what is signed, `SignedManifest` adds the encoding, and `Manifest` adds access to the history.
+
+Manifests are never merged. The one with the highest `Rank` wins. Each names a *history reset*, the decision with which
+the admin last removed updates or a sealer, and must repeat that reset's removals. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -47,13 +52,14 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         run_id: Hash of the run's genesis.
         signer: The public key of a sealer or, for the first manifest on a history reset, the admin key.
         reset: The reset that this manifest extends.
-        rollback_id: The reset's rollback id. An update outside the history counts only if it has this value.
+        rollback_id: A number that changes with each rollback. An update outside the history counts only if it has it.
         removals: The reset's removals: disjoint ranges of the history, ascending.
         num_updates: Length of the history.
         pages: The pages of the history, in order.
         chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
             zeros has no bytes.
-        buffers: The run's buffers without the tail, or None if they all have their initial values.
+        buffers: The averaged untrained tensors, such as BatchNorm statistics, without the tail's updates. None if they
+            all have their initial values.
     """
 
     run_id: bytes
@@ -68,7 +74,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def pages_and_buffers(self) -> tuple[BlobRef, ...]:
-        """The blobs that every source of this manifest must have. Unlike the chunks, they do not follow from deltas."""
+        """The files that whoever offers this manifest must have. Unlike chunks, they do not follow from deltas."""
         return self.pages if self.buffers is None else (*self.pages, self.buffers)
 
 
@@ -107,7 +113,7 @@ class Manifest:
     """A manifest together with its history. The updates in the history that are not removed are *sealed*.
 
     Attributes:
-        known_tallies: The value of `tallies`, if it is known without reading the whole history.
+        known_tallies: The history's totals per worker (`tallies`), if they are known without reading all of it.
     """
 
     signed: SignedManifest
@@ -116,7 +122,7 @@ class Manifest:
 
     @classmethod
     def initial(cls, genesis: Genesis, run_id: bytes) -> Manifest:
-        """Return the manifest that the genesis implies. It needs no signature, so its `wire` is empty."""
+        """Return the empty manifest of a new run. It needs no signature, so its `wire` is empty."""
         body = ManifestBody(
             run_id=run_id,
             signer=genesis.admin,
@@ -185,6 +191,7 @@ class Manifest:
         """Yield the entries that `other` does not have. This reads only the pages that hold them."""
         num_common = self.history.count_common(other.history)
         if self.body.removals != other.body.removals:
+            # In the common start, only removals can differ. Between two adjacent edges, neither side's status changes.
             removals = (*self.body.removals, *other.body.removals)
             edges = {min(edge, num_common) for removal in removals for edge in (removal.start, removal.stop)}
             for start, stop in pairwise(sorted(edges)):

@@ -1,7 +1,12 @@
-"""What the admin can do, and the decision and manifest that result. See docs/design/membership.md.
+"""Turn a command of the admin (an `Action`) into the decision, and possibly the manifest, that carry it out.
 
-A command that only affects keys, such as an invite or a plain ban, results in one decision. A command that removes
-updates or a sealer also changes the model, so its decision holds a *history reset*, and comes with a new manifest.
+`decide` is the entry point. Its input is a `RecordSet`: a node's decisions (the *roster*), manifest and tail. Nodes are
+named by their public *keys*, and an update is *visible* if it counts toward the model.
+
+A command that only affects keys, such as an invite or a plain ban, results in one decision. If a command removes
+updates or a sealer, its decision also holds a *history reset*, which prescribes how the history of all later manifests
+must start, and it comes with the first such manifest. Removed updates normally stay in the history, marked as
+*retracted* (singly) or *rolled back* (with all later ones). See docs/design/membership.md.
 
 Everything here returns unsigned *drafts*. The draft of a manifest has its final history, but still the old sum and
 buffers, because computing the new ones needs the deltas. `roles.admin` does that, and signs the result.
@@ -74,7 +79,7 @@ class Retract(msgspec.Struct, frozen=True, tag=True):
 
 
 class Rollback(msgspec.Struct, frozen=True, tag=True):
-    """Remove the update with this record id and all later ones, and change the rollback id."""
+    """Remove the update with this record id and all later ones, and invalidate the rounds in progress."""
 
     id: bytes
 
@@ -136,8 +141,8 @@ def decide(records: RecordSet, action: Action) -> Draft:
 def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None = None) -> Draft:
     """Return a history reset in which exactly the visible updates of `earlier` count.
 
-    This is a rollback that needs no deltas, because the admin's node has the sum of `earlier` in a restore point.
-    Updates that were removed since then count again.
+    This is a rollback that needs no deltas, because the admin's node has saved the sum of `earlier` (a *restore
+    point*). Updates that were removed since then count again.
 
     Args:
         action: A further action, of which only the effects on keys apply, such as the removal of a sealer.
@@ -213,7 +218,8 @@ def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effec
 def _list_removable_sealers(records: RecordSet) -> frozenset[bytes]:
     """Return the sealers that the current history reset has not removed.
 
-    They include one whose removal has lost to a rival reset, so that the admin can repeat that removal.
+    The admin key can sign two resets that do not know of each other, and only one wins. A sealer that only the loser
+    removes is included, so that the admin can repeat that removal.
     """
     reset = records.roster.resets[records.manifest.body.reset]
     return records.roster.named_sealers.difference(reset.removed_sealers)
@@ -226,7 +232,7 @@ def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects
     if action.key in roster.banned and not (action.retract or removed_sealers):
         raise ModerationError(f"{action.key.hex()[:10]} is already banned.")
 
-    # The banned person still has the ticket, and could return with a new key. So revoke the invite too, but keep the
+    # The banned person still has the invite, and could return with a new key. So revoke the invite too, but keep the
     # other keys that have published under it.
     revocations = []
     for invite in filter(roster.is_invite_active, records.find_invites(action.key)):
@@ -283,7 +289,7 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
     if kind != "retraction":
         # A new rollback id invalidates the updates that are still being computed from the old weights. It is a hash and
         # not a counter, so that two machines with the admin key cannot pick the same id for different rollbacks.
-        digest = blake3(encode(reset)).digest(6)
+        digest = blake3(encode(reset)).digest(6)  # A rollback id may have 48 bits.
         reset = replace(reset, rollback_id=int.from_bytes(digest, "big"))
 
     # The manifest names the decision by its id, so the decision must be complete first.
@@ -317,7 +323,7 @@ def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason)
 
 
 def _replay(current: Manifest, wanted: Manifest) -> Manifest:
-    """Return a draft that has the history of `current` and any missing updates, and seals only those of `wanted`."""
+    """Return a draft in which exactly the updates of `wanted` count, and whose history extends `current`'s."""
     # Both histories start alike. After that, `wanted` may seal updates that `current` has elsewhere or not at all.
     num_common = current.history.count_common(wanted.history)
     later = {entry.record.id: entry.record for entry in wanted.iter_entries(num_common) if entry.removal is None}

@@ -1,10 +1,13 @@
-"""The record set: the signed updates that a node holds, and the roster and manifest that decide which of them count.
+"""The record set: the signed updates (*records*) that a node holds, and the rules for which of them count.
+
+An update that counts is *visible*. It is either *sealed*, which means that the manifest's history lists it and the
+admin has not removed it, or it is in the tail. Visibility depends only on the content of the set, and not on the order
+of arrival, so nodes with equal sets have equal models.
 
 Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
-observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. Its decisions form a grow-only set, and its
-manifests form a max-register.
-
-Whether an update counts, or is *visible*, depends only on the content of the set, and not on the order of arrival.
+observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. The admin's decisions (the *roster*) form a
+grow-only set. Of all manifests, only the one with the highest *rank* is kept: the latest removal by the admin wins, and
+then the longest history.
 """
 
 from __future__ import annotations
@@ -126,8 +129,8 @@ class RecordSet:
         They are sorted by Lamport clock, and then by arrival. An update thus comes after those that it was computed
         from, so a rollback to one update also removes everything that builds on it.
         """
-        # Several sealers may have accepted the same delta from a guest. It must count once, and all nodes must pick the
-        # same record, so they pick the one with the lowest id.
+        # A sealer signs for a guest (a worker without an invite), and several sealers may have signed the same delta.
+        # It must count once, and all nodes must pick the same record, so they pick the one with the lowest id.
         lowest_ids: dict[bytes, bytes] = {}
         for record in self.tail.values():
             if record.body.guest is not None:
@@ -212,7 +215,7 @@ class RecordSet:
         return {body.worker: body for body in oldest_first}
 
     def is_member(self, key: bytes) -> bool:
-        """Return whether the records show that `key` is a member: by name, or by the proof in its latest update."""
+        """Return whether the records show that `key` is a member: by a decision, or by its latest update's invite."""
         latest = self.get_latest(key)
         proof = None if latest is None or latest.guest is not None else latest.proof
         return self.roster.is_member(key, proof)

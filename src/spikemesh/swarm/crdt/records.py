@@ -1,4 +1,8 @@
-"""The immutable data of a training run: its genesis and the signed records that nodes publish.
+"""The `Genesis` that defines a run, and the `Update`s that workers sign and publish as `Record`s.
+
+The model is the initial weights plus the *accumulator*, which is the integer sum of the updates' weighted deltas.
+Members are admitted by *invites*, which are key pairs that the admin hands out. In a public run, a *guest* without an
+invite may submit an update too, which counts once a sealer has tested and signed it.
 
 This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
 """
@@ -26,13 +30,13 @@ FORMAT = 4
 
 
 class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A tensor of an attached model that is not trained, and that each worker's own script provides.
+    """A tensor that is not trained, and that each worker's own script provides when it calls `attach`.
 
     Attributes:
         name: The tensor's key in the state dict.
         kind: "frozen" for a parameter that is not trained, or "copy" if it began as a copy of a trainable one. Either
-            may also be in `Genesis.buffers`. "buffer" for a persistent buffer that is not, "transient" for a buffer
-            that is not persistent, and "tied" for another name of a parameter that is listed already.
+            may also be shared through `Genesis.buffers`. "buffer" for a persistent buffer that is not shared,
+            "transient" for one that is not persistent, and "tied" for another name of a listed parameter.
         identity: The first name of a tied parameter. Otherwise the shape and hashes of the creator's values.
     """
 
@@ -102,7 +106,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """An invite's public key, and its signature of the run id and a node's key. It shows that the node holds it."""
+    """Shows that a node holds an invite: the invite's public key, and its signature of the run id and node key."""
 
     invite: bytes
     signature: bytes
@@ -129,7 +133,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
         guest: Set if the signer is a sealer that has validated this update on behalf of a guest.
-        rollback_id: The rollback id of the manifest under which the round started.
+        rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
+            unsealed update with an outdated one was trained on discarded weights, and does not count.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.

@@ -1,4 +1,9 @@
-"""The replica: one node's copy of a run's shared state, consisting of a record set, an accumulator and buffers."""
+"""The replica: one node's copy of a run's shared state, from which it computes the model.
+
+It has three parts, which `insert` keeps consistent. `records` holds the signed updates, and decides which of them count
+(are *visible*). `accumulator` is the exact integer sum of the weighted deltas of those updates. `fold` is the moving
+average of the *buffers* that they carry, which are untrained tensors such as BatchNorm statistics.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,10 @@ class Replica:
 
 
 def iter_terms(before: State, after: State) -> Iterator[Term]:
-    """Yield the terms that turn the sum of the visible updates of `before` into that of `after`."""
+    """Yield the terms that turn the sum of the visible updates of `before` into the sum for `after`.
+
+    An update can also stop counting, for example after a ban, or when a duplicate of a guest's update replaces it.
+    """
     for record in after.iter_gained(before):
         yield record.body, record.body.weight
     for record in before.iter_gained(after):

@@ -1,7 +1,12 @@
 """The roster: all of the admin's decisions, and who may publish and seal as a result.
 
-Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state
-therefore cannot reverse a ban, reactivate an invite or bring back a sealer. See docs/design/membership.md.
+A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
+named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
+holds one. A *guest* has no invite, so a sealer tests its update and signs it in the guest's place.
+
+Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
+as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
+*rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -22,7 +27,8 @@ DEFAULT_INVITE = "default"
 """The name of the invite that every run starts with."""
 
 ResetKind = Literal["retraction", "rollback", "restore"]
-"""A history reset that only removes a sealer counts as a retraction. A restore returns to a restore point."""
+"""A retraction removes chosen updates, or only a sealer. A rollback removes one update and all later ones. A restore
+returns to an older model that the admin's node has saved."""
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -52,10 +58,10 @@ class HistoryReset(msgspec.Struct, frozen=True, kw_only=True, array_like=True, f
         number: One more than that of any reset that the admin's node knew.
         parent: The reset that the manifest of the admin's node was on.
         kind: What the reset does.
-        rollback_id: The rollback id of every manifest on this reset.
-        removals_hash: The hash of the removals of every such manifest.
-        history_hash: The hash of the records with which their histories start. `DecisionBody.num_updates` says how
-            many.
+        rollback_id: The number that new updates must carry under this reset. A rollback or a restore changes it, which
+            invalidates the updates that were trained on the discarded weights.
+        removals_hash: The hash of the removed ranges of the history, which every manifest on this reset must list.
+        history_hash: The hash of the first `DecisionBody.num_updates` records of each such manifest's history.
         removed_sealers: All sealers whose removal the admin's node knew of, ascending.
         removed_sample: The ids of the first few updates that the reset removes. If one of them counts again, a rival
             reset has undone this one.
@@ -77,7 +83,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     Attributes:
         run_id: Hash of the run's genesis.
         seq: The number of decisions that the signer knew. It only orders lists for display.
-        num_updates: The length of the signer's history, or of that of `reset`.
+        num_updates: The length of the admin's history or, with a `reset`, of the history that the reset prescribes.
         invites: The invites that it creates.
         revocations: The invites that it revokes.
         banned: The keys that it bans.
@@ -98,7 +104,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     reset: HistoryReset | None = None
 
     def excludes(self, update: Update) -> bool:
-        """Return whether this decision bans the worker of an update, revokes its invite, or removes its validator."""
+        """Return whether this decision bans an update's worker, revokes its invite, or removes the guest's sealer."""
         if update.worker in self.banned or update.signer in self.banned:
             return True
         if update.guest is not None:
@@ -138,7 +144,7 @@ class Roster:
 
     @classmethod
     def initial(cls, genesis: Genesis, run_id: bytes) -> Roster:
-        """Return the roster that the genesis implies. The id of its one decision is the run's."""
+        """Return the roster that the run's definition implies: one unsigned decision, whose id is the run id."""
         reset = HistoryReset(
             number=0, parent=None, removals_hash=hash_removals(()), history_hash=History().hash_prefix(0)
         )
@@ -283,7 +289,7 @@ class Roster:
     def find_flaw(self, body: ManifestBody) -> str | None:
         """Return why a manifest is invalid, or None.
 
-        This needs only the manifest itself. Once its pages are downloaded, `starts_with_reset` checks its history.
+        This does not need the manifest's history. Once that is downloaded, `starts_with_reset` checks it.
         """
         if body.signer != self.admin and body.signer not in self.named_sealers:
             return f"its signer {body.signer.hex()[:10]} is not a sealer"

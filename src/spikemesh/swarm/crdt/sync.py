@@ -1,11 +1,12 @@
-"""The protocol by which two nodes find and exchange what only one of them has.
+"""The protocol by which two nodes find and exchange the decisions, manifest and records that only one of them has.
 
 The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
-is empty. This module does no I/O, so the caller transports the messages and inserts the records that they carry.
+is empty. This module does no I/O, so the caller (`sync/gossip.py`) transports the messages and inserts the signed
+updates (*records*) that they carry.
 
-Every message holds the digest of the sender's roster and the rank of its manifest. A node that receives another digest
-responds with its decisions, and one that receives a lower rank with its manifest. Nodes that agree on both reconcile
-their tails.
+Every message holds the hash of the sender's *roster*, which is its set of decisions, and the *rank* of its manifest, by
+which the higher of two manifests wins. A node that receives another hash responds with its decisions, and one that
+receives a lower rank with its manifest. Nodes that agree on both reconcile their tails.
 
 There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
 (anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record
@@ -59,7 +60,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         roster_digest: Digest of the sender's roster.
         rank: The rank of the sender's manifest.
         set_digest: Digest of the sender's roster, manifest and tail.
-        accumulator_digest: Digest of the sender's accumulator and buffers.
+        accumulator_digest: Digest of the sender's model. With equal `set_digest`s, it must be equal too.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
         decisions: Encoded decisions that the receiver may lack.
         manifest: The sender's encoded manifest, if the receiver's manifest has a lower rank.
@@ -110,6 +111,7 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
     records = replica.records
     is_level = message.roster_digest == records.roster.digest and message.rank == records.rank
     if not is_level or message.set_digest == records.digest:
+        # The tails are equal, or cannot be compared until both nodes have the same decisions and manifest.
         # Decisions are few and rare, so the first node to notice a difference simply sends all of them.
         decisions: tuple[bytes, ...] = ()
         if message.roster_digest != records.roster.digest:
@@ -117,7 +119,7 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
             decisions = tuple(decision.wire for decision in records.roster.signed if decision.wire not in theirs)
         manifest = records.manifest.signed.wire if message.rank < records.rank else b""
         if len(manifest) + sum(map(len, decisions)) > MAX_SIGNED_BYTES:
-            manifest = b""  # The peer could not verify it without the decisions, so it is the one to wait.
+            manifest = b""  # It waits for a later message, as the peer needs the decisions to verify it.
         return msgspec.structs.replace(make_push(replica, is_full=is_full), decisions=decisions, manifest=manifest)
 
     # Both nodes have the same decisions and manifest, so their tails differ.

@@ -1,6 +1,12 @@
-"""Running totals of a history, so that a node need not read it at startup, in each round and for each seal.
+"""Running totals (*tallies*) of a history, such as each worker's number of updates and tokens.
 
-Each new manifest changes them by its difference from the last one. They never decide which updates count.
+Status displays, the admin's commands and the workers need these totals, and a history can be too long to read each
+time. `Manifest.with_tallies_from` therefore calls `update_tallies` with only the entries in which a new manifest
+differs from the last one. Tallies never decide which updates count.
+
+An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
+their public keys. A *guest* is a worker without an invite, and each guest's update is booked to one of a few numbered
+*virtual workers*. A *page* is 256 consecutive updates of the history.
 """
 
 from __future__ import annotations
@@ -33,14 +39,14 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     Attributes:
         latest: The sealed update with the highest sequence number, or a removed one if none is sealed.
         last_id: The id of the sealed update that comes last in the history. A false sequence number cannot hide it.
-        last_position: Its position.
+        last_position: The position of that update in the history.
         num_updates: The number of sealed updates.
         num_removed: The number of removed updates.
         num_tokens: The number of tokens of the sealed updates.
-        guest_loss_change: The sum of the loss changes that sealers have measured for the sealed updates, in nats.
+        guest_loss_change: The sum of the loss changes that sealers have measured for a guest's sealed updates, in nats.
         max_seq: The highest sequence number, even of an update that no longer counts.
-        invites: The public keys of the invites that the key has used.
-        retracted: The ids of its last few retracted updates.
+        invites: The public keys of the invites that the worker has used.
+        retracted: The ids of the worker's last few retracted updates.
     """
 
     latest: Update
@@ -59,7 +65,7 @@ class Tallies(msgspec.Struct, frozen=True):
     """The totals of a history.
 
     Attributes:
-        workers: The tally of each worker that has an update.
+        workers: The tally of each worker that has an update, by the worker's public key.
         virtual_workers: The number of sealed updates of each virtual worker.
         page_delta_bytes: The total size of the distinct deltas on each page.
     """
@@ -92,7 +98,7 @@ def update_tallies(
         old: The tallies before the change.
         left: The entries that only the old history has.
         entered: The entries that only the new history has.
-        newest_first: The new history. It is read only as far as is needed to replace a key's update that has left.
+        newest_first: The new history, backward. It is read only to replace a `latest` or `last_id` that has left.
     """
     editor = _Editor(old)
     for entry in left:
@@ -103,7 +109,11 @@ def update_tallies(
 
 
 class _Editor:
-    """Changes a copy of some tallies."""
+    """Changes a copy of some tallies.
+
+    Sums can be subtracted, but `latest` and `last_id` cannot. `_without_latest` and `_without_last` hold the workers
+    who have lost that update. Unless `add` supplies another, `finish` takes the worker's newest sealed one.
+    """
 
     def __init__(self, old: Tallies) -> None:
         self._old = old
@@ -150,6 +160,7 @@ class _Editor:
         for key, tally in self._changed.items():
             if tally.num_updates == 0 and tally.num_removed == 0:
                 del workers[key]
+        # The unary plus drops the counts that have reached zero.
         return Tallies(workers, dict(+self._virtual_workers), self._old.page_delta_bytes)
 
     def _edit(self, entry: Entry) -> Tally:
