@@ -1,6 +1,8 @@
-"""Validate the values of buffers, in a delta or in the blob of a manifest. `crdt.Buffers.encode` encodes them.
+"""Decode and validate *buffers*: tensors that nodes share but do not train, such as BatchNorm statistics.
 
-The encoding is a canonical MessagePack map from names to little-endian values. See docs/design/wire-format.md.
+Their values arrive from peers, inside a delta or in a file that a manifest lists. The encoding is a canonical
+MessagePack map from names to little-endian values, which `crdt.Buffers.encode` writes. It has no shapes or dtypes,
+because the run's definition fixes those in one `BufferSpec` per buffer.
 """
 
 from __future__ import annotations

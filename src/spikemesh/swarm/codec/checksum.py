@@ -1,4 +1,7 @@
-"""Files that end with the BLAKE3 hash of their content, so that any damage is noticed when they are read."""
+"""Files that end with the BLAKE3 hash of their content, so that any damage is noticed when they are read.
+
+A node saves local files such as its optimizer state and its backups this way.
+"""
 
 from __future__ import annotations
 

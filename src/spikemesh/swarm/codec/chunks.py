@@ -1,4 +1,6 @@
-"""Compress one chunk of an accumulator without loss, for snapshots and temporary files.
+"""Compress one *chunk* without loss: up to 65,536 values of the accumulator, which is the int64 sum of all updates.
+
+Nodes store and download that sum in this form. Its values rarely need all eight bytes, and many are zero:
 
     encoded chunk = width (1 byte), a bitmap of the nonzero values, and each nonzero value in `width` bytes
 
@@ -27,9 +29,11 @@ def encode_chunk(values: ChunkValues) -> bytes:
     nonzero = values if is_nonzero.all() else values.compress(is_nonzero)
     if not len(nonzero):
         return b""
+    # A negative `n` needs as many bits as `~n`, which is `-n - 1`. For example, -128 fits in a byte just as 127 does.
     magnitude = max(int(nonzero.max()), ~int(nonzero.min()))
     width = magnitude.bit_length() // 8 + 1  # This leaves room for the sign bit.
     little_endian = np.ascontiguousarray(nonzero, "<i8")
+    # View the first `width` bytes of every eight, as opaque ("V") items.
     low_bytes = np.ndarray(len(nonzero), f"V{width}", little_endian, strides=(MAX_WIDTH,))
     bitmap = np.packbits(is_nonzero, bitorder="little")
     return b"".join((bytes([width]), bitmap.data, low_bytes.copy().tobytes()))
@@ -53,7 +57,8 @@ def decode_chunk(data: Blob, size: int) -> ChunkValues:
     count = np.count_nonzero(is_nonzero)
     if len(data) != body_offset + count * width:
         raise InvalidData(f"a chunk with {count} values of {width} bytes cannot have {len(data)} bytes")
-    # Read each value as the upper bytes of an int64, so that shifting it down extends its sign.
+    # Read overlapping int64s, `width` bytes apart, each with one value in its upper bytes. Shifting down then drops the
+    # bytes that precede the value, and extends its sign.
     padding_bytes = MAX_WIDTH - width
     padded = bytes(padding_bytes) + data[body_offset:]
     overlapping = np.ndarray(count, "<i8", padded, strides=(width,))

@@ -1,13 +1,16 @@
 """Encode and decode deltas, the sparse 4-bit weight updates that nodes exchange.
 
-A delta contains values for only some coordinates (the *sent* values).
+A worker builds a `QuantizedDelta` and encodes it. A receiver validates the bytes with `read_delta`, and adds the
+resulting `PackedDelta` to its sum of all updates without unpacking it.
 
-The values are block-quantized: value = codebook[code] * scale. `quantizer` describes the three parts.
+A delta has values (the *sent* values) for only some *coordinates*, which are indices into the flat parameter vector.
+That vector is divided into *chunks* of 65,536 coordinates, and is processed in *tiles* of whole chunks to bound memory.
+Each sent value is `codebook[code] * scale`, with a 4-bit code per value and a one-byte scale per group of 64 values.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
-holds one *section* per chunk. A section has three parts, in this order: the codes of the chunk's sent values, the
+holds one *section* per chunk, with three parts in this order: the codes of the chunk's sent values (two per byte), the
 positions of those values within the chunk, and the scales. A third array, "buffers", is present only if the update
-carries values of buffers. See docs/design/wire-format.md for the specification.
+carries untrained tensors, such as BatchNorm statistics. See docs/design/wire-format.md for the specification.
 
 Shape letters: K is the number of sent values, C the number of chunks, and G the number of scale groups.
 """
@@ -248,7 +251,7 @@ def encode_tiles(
     Args:
         tiles: Deltas with one codebook. All but the last must consist of whole chunks.
         num_coordinates: The total length of the tiles.
-        folder: Where a large delta is buffered (see `Scratch`).
+        folder: Where the temporary file goes, if the delta is too large to build in memory.
         buffers: Encoded values of buffers, which the delta then carries too.
     """
     scratch = Scratch(max_delta_bytes(num_coordinates) + len(buffers), folder)
@@ -307,12 +310,12 @@ def read_delta(data: Blob, *, num_coordinates: int, max_buffer_bytes: int = 0) -
     """
     delta = open_delta(data, num_coordinates=num_coordinates, max_buffer_bytes=max_buffer_bytes)
     for span in iter_tiles(num_coordinates):
-        _ = delta.get_tile(span).positions
+        _ = delta.get_tile(span).positions  # Decoding the positions validates the tile's sections.
     return delta
 
 
 def open_delta(data: Blob, *, num_coordinates: int, max_buffer_bytes: int = 0) -> PackedDelta:
-    """Like `read_delta`, but validate each section only when it is used. This saves a pass over a known delta."""
+    """Like `read_delta`, but validate each section only when it is used. This saves a pass over a stored delta."""
     max_bytes = max_delta_bytes(num_coordinates) + max_buffer_bytes
     if len(data) > max_bytes:
         raise InvalidData(f"a delta of this run has at most {max_bytes} bytes, got {len(data)}")

@@ -3,8 +3,12 @@
     encoded manifest = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     manifest id      = BLAKE3(encoded manifest)
 
-The body holds the hashes of the *pages* of the history, so the signature also covers the records on those pages.
-Whether the signer may seal depends on the roster, and is for the caller to check.
+The body holds only hashes and sizes: of the history in *pages* of 256 signed updates, and of the sum in *chunks* of
+65,536 parameters. The signature thus covers both, although they are downloaded separately. The run's definition
+(`genesis`) says how many chunks there must be.
+
+Whether the signer is a sealer depends on the admin's decisions, and is for the caller to check. So does the validity of
+`body.reset`, which names the decision with which the admin last removed updates or a sealer.
 """
 
 from __future__ import annotations
@@ -70,7 +74,7 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
 def decode_stored_manifest(wire: bytes, genesis: Genesis, run_id: bytes, index: PageIndex) -> Manifest:
     """Decode a manifest that a local node has verified, and open its history.
 
-    An empty `wire` stands for the manifest that the genesis implies.
+    An empty `wire` stands for the empty manifest of a new run.
     """
     if not wire:
         return Manifest.initial(genesis, run_id)

@@ -9,6 +9,9 @@
     Submission       Verdict         ask a sealer to validate a guest's update
     any request      Refusal         decline the request
 
+The *genesis* is a run's definition, and a *record* is a signed update. A *blob* is large data, such as a delta, that is
+requested by its hash. A *guest* is a worker without an invite, and a *proof* shows that a node holds an invite.
+
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
 decoded message therefore never sees a value out of range. Unknown fields are ignored, so that later versions can add
 fields.
@@ -45,13 +48,13 @@ MAX_PART_BYTES = 4 << 20
 PART_BYTES = 1 << 20
 """Size of the parts that `PartHashes` describes. The last part may be shorter."""
 
-MAX_MESSAGE_BYTES = MAX_PART_BYTES + (64 << 10)
+MAX_MESSAGE_BYTES = MAX_PART_BYTES + (64 << 10)  # The largest payload, and room for the other fields.
 MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
 
-URL_CHARS = frozenset(map(chr, range(33, 127)))
+URL_CHARS = frozenset(map(chr, range(33, 127)))  # Printable ASCII, without the space.
 PORTS = frozenset(map(str, range(1, 65_536)))
 DIGITS = frozenset("0123456789")
 
@@ -169,7 +172,7 @@ class _BoundedSyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync")
     """A `SyncMessage` with size limits, so that the decoder rejects long arrays before reading their items."""
 
     roster_digest: Hash
-    rank: tuple[tuple[Counter, Counter, Hash], Counter, Hash]
+    rank: tuple[tuple[Counter, Counter, Hash], Counter, Hash]  # The fields of `Rank`, starting with its `ResetRef`.
     set_digest: Hash
     accumulator_digest: Hash
     is_full: bool = False
@@ -264,6 +267,6 @@ def _check_address(text: str) -> None:
     canonical_host = f"[{address}]" if address.version == 6 else str(address)
     # The networking library (iroh) accepts only a numeric IPv6 scope id, and not an interface name such as "eth0".
     _, _, scope_id = host.removesuffix("]").partition("%")
-    is_valid_scope = set(scope_id) <= DIGITS and len(scope_id) <= 9
+    is_valid_scope = set(scope_id) <= DIGITS and len(scope_id) <= 9  # Nine digits always fit in 32 bits.
     if host != canonical_host or port not in PORTS or not is_valid_scope:
         raise InvalidData(f"an address must be ip:port, got {text!r}")

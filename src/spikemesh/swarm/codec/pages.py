@@ -1,4 +1,10 @@
-"""Decode the pages of a history, and index them (see `crdt.history`)."""
+"""Decode the history's *pages*, and find records in them without reading them all.
+
+A page is a file with 256 consecutive *records* (signed updates), each preceded by its length in two bytes. For each
+arriving update, a node must know whether the history already has that record or its delta. `PageIndex` answers this
+from a `KeyTable`, which maps a *key* (derived from a record's id or its delta's hash) to a `Location`: the start of a
+page's hash, and the record's offset on that page. Only full pages are indexed, as `History` holds the rest in memory.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +54,13 @@ def decode_page(data: Blob, run_id: bytes, num_records: int) -> tuple[Record, ..
 
 
 class KeyTable(Protocol):
-    """A thread-safe map from keys to their locations. A table on disk raises `StoreCorrupt` if it is damaged."""
+    """A thread-safe map from keys to their locations. A table on disk raises `StoreCorrupt` if it is damaged.
+
+    `has_page` says whether `add` has indexed a page, and `find` returns a key's `(page, offset)` pairs.
+    """
 
     def add(self, locations: Iterable[tuple[bytes, Location]], pages: Sequence[bytes]) -> None:
-        """Add all keys of some pages at once."""
+        """Add the `(key, location)` pairs of all records on `pages`, and mark those pages as indexed."""
 
     def has_page(self, page: bytes) -> bool: ...
     def find(self, key: bytes) -> Sequence[tuple[bytes, int]]: ...
@@ -99,7 +108,7 @@ class PageIndex:
         self._is_lazy = table is None
         self._lock = threading.RLock()
         self._is_complete = True
-        """False while the table is being rebuilt."""
+        """False while the table has yet to be built or rebuilt."""
         self._pages: dict[bytes, BlobRef] = {}
         """The pages that the table must cover, by hash."""
         self.num_rebuilds = 0
@@ -120,7 +129,7 @@ class PageIndex:
         return History(recent, full_pages, self)
 
     def forget_other_pages(self, needed: Set[bytes]) -> None:
-        """Call this before deleting pages, so that a rebuild does not need them. `needed` has the others' hashes."""
+        """Forget the pages whose hashes are not in `needed`. Call this before deleting them, or a rebuild fails."""
         for page_hash in self._pages.keys() - needed:
             self._pages.pop(page_hash, None)
 
@@ -128,6 +137,7 @@ class PageIndex:
         return self._read_cached(page.hash)
 
     def find(self, key: bytes) -> Iterable[Location]:
+        """Look `key` up without the lock, and again with the lock if the table was damaged or rebuilt meanwhile."""
         self._complete()
         num_rebuilds = self.num_rebuilds
         with contextlib.suppress(StoreCorrupt):

@@ -1,6 +1,7 @@
-"""Top-k sparsification and 4-bit block quantization of weight updates.
+"""Top-k sparsification and 4-bit block quantization, with which a worker compresses its weight changes into a delta.
 
-Within each chunk of an update, the values that are selected to be sent are split into groups of up to 64.
+`TiledTopK` selects the values to send, and `quantize` rounds them. The flat parameter vector is divided into *chunks*
+of 65,536 coordinates. Within each chunk, the selected values are split into groups of up to 64.
 
 Each value is approximated by the integer `level * scale`, called a *fixed-point value*. That integer counts multiples
 of the *fixed-point step*, which is `2**fixed_point_exponent`.
@@ -82,17 +83,18 @@ NOT_FINITE = "the update must be finite, but contains infinity or NaN. Training 
 
 
 class TiledTopK:
-    """Selects the largest magnitudes of a vector that is read one tile at a time, in two passes.
+    """Selects the largest magnitudes of a vector that is read one slice (*tile*) at a time, in two passes.
 
     Call `count` on each tile, and then `select` on each tile in the same order. In all, `ceil(density * A)` values are
-    selected. The first pass builds a histogram of the magnitudes, whose bins are less than 1 % wide. The tiles share
-    the bin at the threshold in proportion, so a vector of one tile gets exactly its largest values.
-    Ties go to the lower index.
+    selected. The first pass builds a histogram of the magnitudes, whose bins are less than 1 % wide. The second
+    selects all values above the *threshold bin*, in which the cutoff falls. Of the values in that bin (*tied* values),
+    each tile selects the same fraction, largest first. A vector of one tile thus gets exactly its largest values.
+    Among equal values, the lower index wins.
     """
 
     def __init__(self, density: float) -> None:
         self._density = density
-        self._histogram = np.zeros(1 << 15, np.int64)
+        self._histogram = np.zeros(1 << 15, np.int64)  # A bin has 15 bits. See `_find_bins`.
         self._num_tied_so_far = 0
 
     def count(self, values: npt.NDArray[np.float32]) -> None:
@@ -102,6 +104,7 @@ class TiledTopK:
         """Return the ascending indices of this tile's selected values. Raise `ValueError` if one is not finite."""
         threshold, tied_share = self._threshold
         bins = _find_bins(values)
+        # Round the running total instead of each tile's share, so that rounding errors do not add up.
         num_taken = math.floor(tied_share * self._num_tied_so_far)
         self._num_tied_so_far += int(np.count_nonzero(bins == threshold))
         num_tied = math.floor(tied_share * self._num_tied_so_far) - num_taken
@@ -123,7 +126,7 @@ class TiledTopK:
 
 
 def _find_bins(values: npt.NDArray[np.float32]) -> npt.NDArray[np.int32]:
-    """Return the exponent and the first seven mantissa bits of each value, which order the magnitudes."""
+    """Return each float's 8 exponent bits and first 7 mantissa bits, without the sign. They order the magnitudes."""
     return (values.view(np.int32) >> 16) & 0x7FFF
 
 
@@ -171,10 +174,12 @@ def dequantize(
 ) -> npt.NDArray[np.float32]:
     """Convert the codes and scales from `quantize` back to float32 values [K].
 
-    The conversion is exact, because a fixed-point value has at most 11 significant bits.
+    The conversion is exact, because a fixed-point value has at most 11 significant bits: 7 from the level, and 4
+    from the scale.
     """
     values = decode_fixed_point(codes, scales, codebook.level_array, num_sent)
     return np.ldexp(values.astype(np.float32), fixed_point_exponent)
 
 
+# The accumulator's bound on overflow assumes that even the largest level times the largest scale is this small.
 assert MAX_LEVEL * int(SCALE_UNITS[-1]) < 1 << FIXED_POINT_BITS

@@ -1,6 +1,7 @@
-"""Encode, sign and validate records and the genesis.
+"""Encode, sign and validate *records*, which are signed updates, and the *genesis*, which is a run's definition.
 
-A record's body is an `Update`. It may include a *proof*, which shows that the signer holds an invite.
+A record's body is an `Update`. It may include a *proof*, which shows that the signer holds an *invite*: a private key
+that the admin hands out to admit members. Whether that invite is still active is for the caller to check.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 
@@ -129,7 +130,7 @@ def is_valid_proof(proof: Proof, run_id: bytes, node_key: bytes) -> bool:
 
 
 def decode_stored_record(wire: bytes, *, run_id: bytes) -> Record:
-    """Decode a record without verifying signatures. Use it only if a local node or the admin has verified them."""
+    """Decode a record without verifying signatures. Trust it only if this node or a sealer has verified them."""
     if not SIGNATURE_BYTES < len(wire) <= MAX_RECORD_BYTES:
         raise InvalidData(f"a record must have {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
     body = parse_canonical(_BODY_DECODER, wire[SIGNATURE_BYTES:], "record")

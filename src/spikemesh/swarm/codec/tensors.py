@@ -1,6 +1,8 @@
-"""Read and write NumPy arrays in the safetensors format.
+"""Read and write NumPy arrays in the safetensors format, for initial weights, model files and optimizer state.
 
-A run's initial weights are such a file. Writing is deterministic, so equal arrays give files with equal hashes.
+Writing is deterministic, so equal arrays give files with equal hashes. It is also streamed, so a tensor need not fit in
+memory. There are three readers: `read_tensor_file` copies the arrays, `view_weights` returns views of the file's bytes,
+and `open_vectors` reads slices on demand.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ Array = npt.NDArray[Any]
 
 DTYPES = {name: dtype.numpy for name, dtype in ALL_DTYPES.items() if dtype.numpy}
 COMPLEX_DTYPES = {"C64": "<c8"}
-"""Only the buffers of an attached model can be complex. The format has no complex128."""
+"""Only the untrained tensors of a user's own model (see `attach`) can be complex. The format has no complex128."""
 
 _WRITTEN_DTYPES = DTYPES | COMPLEX_DTYPES
 _DTYPE_NAMES = {np.dtype(code): name for name, code in _WRITTEN_DTYPES.items()}
@@ -174,7 +176,10 @@ def _view_tensor(data: bytes | memoryview, name: str, tensor: StoredTensor, dtyp
 
 @dataclass(frozen=True)
 class StoredVector:
-    """A 1-D tensor at `offset` in a file, as a `Vector`. Unlike a memory map, it adds nothing to resident memory."""
+    """A 1-D tensor at `offset` in a file, read by slicing. Unlike a memory map, it adds nothing to resident memory.
+
+    `read(offset, length)` returns bytes of the file.
+    """
 
     read: ReadRange
     offset: int

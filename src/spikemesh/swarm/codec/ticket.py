@@ -6,8 +6,11 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
     payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil, relays]
     peer    = [peer id, addresses, URL of its home relay or nil]
 
-Each peer is a node of the run that a newcomer can contact. A ticket with an invite is a secret, because it makes its
-holder a member. `relays` is the option `relay` of the node that made the ticket, and is left out if that is not set.
+Each peer is a node of the run that a newcomer can contact. A *bucket* is shared storage, such as S3, through which
+nodes can exchange updates instead. A ticket with an *invite* is a secret, because that key makes its holder a member.
+
+A *relay* is a server that forwards traffic between nodes that cannot connect directly, and a peer's *home relay* is the
+one at which it can be reached. `relays` is the option `relay` of the node that made the ticket, if that is set.
 
 The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
 ignores such extra elements.
