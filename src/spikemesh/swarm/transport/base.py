@@ -1,7 +1,9 @@
 """The `Transport` protocol, its limits and statistics, and the frame format.
 
-A transport sends one request and receives one reply. Nodes are identified by their Ed25519 public key, and messages are
-opaque bytes. Any failure to get a reply, whether local, remote or in the network, raises `PeerUnreachable`.
+A node talks to its peers only through this protocol, which `P2PTransport` implements over QUIC, and the tests in
+memory. A transport sends one request and receives one reply. Nodes are identified by their Ed25519 public key, and
+messages are opaque bytes. Any failure to get a reply, whether local, remote or in the network, raises
+`PeerUnreachable`.
 
 Each message travels as one *frame*, a header followed by the message's bytes.
 
@@ -26,7 +28,7 @@ SMALL_MESSAGE_BYTES = 64 << 10
 
 
 Route = Literal["direct", "relayed"]
-"""Whether the data of a connection goes straight to the peer, or through a relay."""
+"""Whether the data of a connection goes straight to the peer, or through a forwarding server (a *relay*)."""
 
 Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""
@@ -51,7 +53,7 @@ class PeerAddress:
     Attributes:
         id: The 32-byte Ed25519 public key.
         addresses: Direct addresses as `ip:port` strings.
-        relay_url: The peer's home relay, if it has one.
+        relay_url: The relay at which the peer can be reached, if it has one.
     """
 
     id: bytes

@@ -1,10 +1,12 @@
 """One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
-Each request uses its own bidirectional stream, with one request frame and one reply frame. A side that gives up on a
-request must abort (*reset*) the stream. If that side merely discarded the stream object, the other side would think
-that the stream had ended normally.
+Each request uses its own bidirectional stream, with one *frame* (a kind, a length and a body) in each direction. A side
+that gives up on a request must abort (*reset*) the stream. If that side merely discarded the stream object, the other
+side would think that the stream had ended normally.
 
-The number of concurrent requests is limited. A request waits until one of a fixed number of *permits* is free.
+`P2PTransport` calls `request` to send, and runs `serve` to receive. In both directions, a request waits for one of a
+fixed number of *permits*. All connections share the `Dispatcher`, which holds the permits for incoming requests and
+calls the node's handler, and the `Uplink`, which writes frames at the permitted upload rate.
 
 iroh grants every peer 200 streams with a buffer of 1.25 MB each during the handshake, and cannot take them back. A
 connection therefore leaves nothing from a non-member unread: it reads the data at once, or discards it.
@@ -211,6 +213,7 @@ class Connection:
             await asyncio.gather(*guards, *self._handler_tasks, *self._reset_tasks, return_exceptions=True)
 
     async def _refuse_one_way_streams(self) -> None:
+        """Close the connection if the peer opens a one-way stream, whose data would stay in iroh's buffer."""
         with suppress(*IROH_ERRORS):
             await self._quic.accept_uni()
             self.close(b"unexpected stream")
@@ -254,6 +257,7 @@ class Connection:
                 self._abort(stream)
 
     async def _serve_member(self, stream: Any, num_bytes: int, dispatcher: Dispatcher) -> bool:
+        """Return whether a reply was sent. A large request stays unread until it has a permit, which bounds memory."""
         is_small = num_bytes <= SMALL_MESSAGE_BYTES
         async with nullcontext() if is_small else dispatcher.read_permits.hold(self.peer_id):
             async with asyncio.timeout(self._limits.receive_timeout_s):
@@ -268,6 +272,10 @@ class Connection:
     async def _serve_non_member(
         self, stream: Any, num_bytes: int, dispatcher: Dispatcher, charge: Callable[[int], None]
     ) -> bool:
+        """Return whether a reply was sent. The request is read at once, and a shared budget bounds memory instead.
+
+        `charge(n)` counts `n` bytes against that budget. If it is exceeded, a request is canceled, possibly this one.
+        """
         charge(num_bytes)
         async with asyncio.timeout(self._limits.receive_timeout_s):
             request = await read_body(stream.recv(), num_bytes)
@@ -296,7 +304,7 @@ class Connection:
         return None if handler_task.cancelled() else handler_task.result()
 
     async def _send_reply(self, stream: Any, kind: FrameKind, body: bytes) -> None:
-        """Send a reply. The peer's time to read it starts with the first piece, after any wait for a turn."""
+        """Send a reply. The peer's time to read it starts with the first piece, after any wait for the uplink."""
         async with asyncio.timeout(None) as deadline:
 
             def start_deadline() -> None:

@@ -1,12 +1,15 @@
 """Connect to a peer by every route at once: its direct addresses, its home relay, and the run's other relays.
 
-A peer can be reached only through its home relay, which changes when the peer moves. Any other relay stays silent, so
-the attempts overlap instead of waiting for each other to fail. Trying all relays is called a *sweep*.
+A *relay* is a server that forwards traffic between nodes that cannot connect directly. A peer listens at only one, its
+*home relay*, which changes when the peer moves. Any other relay stays silent, so the attempts overlap instead of
+waiting for each other to fail. Trying all relays is called a *sweep*. `ConnectionPool` calls `choose_relays`, and then
+`connect`.
 
-iroh lets the first answer decide a handshake, and remembers each address for a minute. If another node answers at one
-of the addresses, the peer is unreachable for that minute, even through a relay. This is easily the case, because many
-homes use the same private addresses. A node with relays therefore tries direct addresses from a second endpoint, the
-*scout*, and gives its main endpoint only the addresses at which the right peer has answered.
+The QUIC library, iroh, lets the first answer decide a handshake, and remembers each address for a minute. If another
+node answers at one of the addresses, the peer is unreachable for that minute, even through a relay. This happens
+easily, because many homes use the same private addresses. A node with relays therefore tries direct addresses from a
+second *endpoint* (a set of sockets with its own key), the *scout*. It gives its main endpoint only the addresses at
+which the right peer has answered.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class Dialer:
         """Return the relays through which to dial `peer` now, in order. A sweep counts as failed until it succeeds."""
         advertised = [url for url in self.relay_urls if url == peer.relay_url]
         others = [url for url in self.relay_urls if url != peer.relay_url]
-        is_placeholder = not peer.addresses and peer.relay_url is None  # As in a ticket that leads only to a bucket.
+        is_placeholder = not peer.addresses and peer.relay_url is None  # As in a ticket for shared storage only.
         if not others or is_placeholder or not self._deserves_sweep(peer.id):
             return advertised
         failed = self._failed_sweeps.get(peer.id, _FailedSweeps())

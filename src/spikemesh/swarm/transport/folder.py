@@ -1,8 +1,9 @@
-"""An object store in a shared folder. Untrusted users may also have write access to the folder.
+"""An object store in a shared folder, which `Bucket` uses when nodes exchange updates through a local path.
 
-Another user could replace a file or subfolder with a symbolic link. Every path component is therefore opened relative
-to its parent's file descriptor, without following links, so nothing outside the folder is read, written or deleted.
-This requires POSIX `dir_fd` support.
+Untrusted users may have write access to the folder, and could replace a file or subfolder with a symbolic link. Every
+path component is therefore opened relative to its parent's file descriptor, without following links, so nothing outside
+the folder is read, written or deleted. This requires POSIX `dir_fd` support. An object's name is its path under the
+root, with slashes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
 
 A transport has one iroh *endpoint*, the object that owns the UDP sockets. Normally, one connection per peer carries the
-requests in both directions.
+requests in both directions. Peers that cannot connect directly meet through a forwarding server, a *relay*. This module
+puts the parts together: `Dialer` opens connections, `ConnectionPool` keeps them, `Dispatcher` limits incoming requests,
+and `Uplink` limits the upload rate.
 
 When a peer's process is killed, iroh takes 30 s to report the connection as closed. The transport notices sooner. If
 nothing arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the
@@ -59,7 +61,8 @@ class P2PTransport:
         last_port: The port that this node used last time. If the port in `bind` is 0, `last_port` is tried first.
         relay_urls: The relays for peers that cannot connect directly, from `resolve_relays`. The default is none. This
             node never contacts any other relay, even if a peer advertises one.
-        contacts: The IDs of the peers from a ticket or an earlier start. Like members, they are sought on all relays.
+        contacts: The IDs of the peers from a ticket or an earlier start. If one of them or a member is dialed, every
+            relay is tried, and not just the one that the peer has advertised.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
         is_member: Returns whether a peer is a member. Part of the capacity in `limits` is reserved for members.
@@ -122,6 +125,8 @@ class P2PTransport:
         self._endpoint = await bind_endpoint(self._bind, self._last_port, self._secret_key, relay_urls)
         self._dialer.endpoint = self._endpoint
         if relay_urls:
+            # The scout is a second endpoint with a throwaway key. It tries a peer's direct addresses first, because a
+            # wrong node that answers the main endpoint would make the peer unreachable for a minute.
             host, _, _ = self._bind.rpartition(":")
             self._dialer.scout = await bind_endpoint(f"{host}:0", 0, secrets.token_bytes(32), ())
             self._spawn(refuse_all(self._dialer.scout))
@@ -279,7 +284,7 @@ async def _request_while_alive(
     round_trip_s = connection.round_trip_s()
     stale_after_s = max(STALE_AFTER_S, 4 * round_trip_s)
     wait_s = min(stale_after_s, timeout_s / 3)  # Leave time for a retry.
-    wait_s = max(2 * round_trip_s, wait_s)
+    wait_s = max(2 * round_trip_s, wait_s)  # But always leave time for an acknowledgment to arrive.
     sent: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     task = asyncio.ensure_future(connection.request(peer, message, max_reply_bytes, sent))
     done_or_sent: set[asyncio.Future[Any]] = {task, sent}

@@ -1,6 +1,8 @@
-"""The pool of a node's open connections and of its connection attempts (dials) in progress.
+"""The pool of a node's open connections and of its connection attempts (*dials*) in progress.
 
-Connections use QUIC through the iroh library. A peer's ID is its public key.
+`P2PTransport` asks the pool for a connection before each request, so that requests to one peer reuse a connection or
+share a dial. The pool also limits the number of connections, per peer and in total. A peer can have several, for
+example if both sides dial at once. Connections use QUIC through the iroh library, and a peer's ID is its public key.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from spikemesh.swarm.transport.uplink import Uplink
 class SharedDial:
     """A connection attempt shared by several requests.
 
-    The attempt is canceled once no request is waiting for it, unless it `is_sweep`. A sweep is rare, and a short
-    request must not end it before it has reached the last relay.
+    The attempt is canceled once no request is waiting for it, unless it `is_sweep`. A *sweep* looks for the peer at
+    each of the run's relays (forwarding servers), one shortly after another. Sweeps are rationed, so a request with a
+    short timeout must not end one before it has reached the last relay.
     """
 
     def __init__(self, task: asyncio.Task[Connection], *, is_sweep: bool) -> None:
@@ -72,7 +75,7 @@ class ConnectionPool:
         self._closed_received_bytes = 0
         self.num_opened = 0
         self.departed: dict[bytes, None] = {}
-        """The peers that have said goodbye on their last connection, oldest first."""
+        """The peers that closed their last connection because they were shutting down. An ordered set, oldest first."""
 
     def __len__(self) -> int:
         return sum(len(connections) for connections in self._connections.values())
@@ -117,8 +120,8 @@ class ConnectionPool:
     def evict_excess(self, is_member: MemberCheck) -> None:
         """Close the oldest connections until the pool is within its limit.
 
-        While other peers hold more than a third of the connections, this closes only their connections, so that a
-        flood of new peers cannot push out all members. Once other peers hold a third or less, this closes the
+        While non-members hold more than a third of the connections, this closes only their connections, so that a
+        flood of new peers cannot push out all members. Once non-members hold a third or less, this closes the
         oldest connection of any peer, so that members cannot lock out new peers.
         """
         while len(self) > self._limits.max_connections:
@@ -137,7 +140,7 @@ class ConnectionPool:
             del self._connections[connection.peer_id]
             if connection.has_peer_departed:
                 self.departed[connection.peer_id] = None
-            if len(self.departed) > self._limits.max_connections:  # Keys are free, so the list must have a limit.
+            if len(self.departed) > self._limits.max_connections:  # Anyone can make up any number of IDs.
                 del self.departed[next(iter(self.departed))]
         connection.close(reason)
         sent, received = connection.wire_bytes()

@@ -30,7 +30,7 @@ class RateLimiter:
 
     def __init__(self, bytes_per_s: float = math.inf) -> None:
         self.bytes_per_s = bytes_per_s
-        self._ready_at_s = -math.inf
+        self._ready_at_s = -math.inf  # When the rate will have paid for all bytes so far, on the event loop's clock.
 
     @classmethod
     def from_mbit(cls, mbit: float) -> RateLimiter:

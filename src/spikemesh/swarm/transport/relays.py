@@ -1,4 +1,8 @@
-"""Decide which relays a node uses. No other module may turn a setting or a ticket into relays to contact."""
+"""Decide which *relays* a node uses: servers that forward traffic between nodes that cannot connect directly.
+
+The default is the *public relays*, which the makers of the QUIC library iroh operate. The node's options or its ticket
+can name others. No other module may turn such a setting into relays to contact, so that the rules here always apply.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ class Relays(NamedTuple):
 def resolve_relays(setting: str, bind: str) -> Relays:
     """Return the relays of a node that listens on `bind`.
 
-    A node on loopback has no public relays. Neither that rule nor `PUBLIC_RELAYS_VARIABLE` can be bypassed with a
-    ticket that names a public relay by its URL.
+    A node never contacts a public relay if it listens on loopback, or if `PUBLIC_RELAYS_VARIABLE` is set. This holds
+    even if `setting`, which may come from someone else's ticket, names a public relay by its URL.
 
     Args:
         setting: `none`, `public`, or URLs separated by commas. An empty string means `public`.

@@ -1,4 +1,7 @@
-"""A semaphore that shares its capacity fairly between peers with priority, usually members, and all others."""
+"""A semaphore that shares its capacity fairly between peers with priority, usually members, and all others.
+
+A node uses one for each kind of work that peers can cause, such as handling requests or downloading deltas.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ class FairSemaphore:
     """Limits concurrent work for peers to `num_permits`. Each unit of work holds one permit.
 
     A third of the permits is reserved for peers with priority. Without this reserve, an attacker could take every
-    permit by connecting under many new peer IDs. Another third is reserved for the others, so that followers and guests
-    are still served. The remaining permits are first come, first served.
+    permit by connecting under many new peer IDs. Another third is reserved for the others, so that nodes without an
+    invite are still served. The remaining permits are first come, first served.
     """
 
     def __init__(self, num_permits: int) -> None:
@@ -52,7 +55,7 @@ class FairSemaphore:
             try:
                 await waiter
             except asyncio.CancelledError:
-                if waiter.done() and not waiter.cancelled():
+                if waiter.done() and not waiter.cancelled():  # `release` had already handed this task a permit.
                     self.release(has_priority=has_priority)
                 raise
         try:

@@ -1,4 +1,8 @@
-"""The server side shared by all transports: concurrency limits for incoming requests, and calls to the handler."""
+"""The server side of a transport: it calls the node's request handler, and limits what incoming requests can use.
+
+Anyone can connect under any number of peer IDs, so the limits must hold against floods without locking out members.
+Each connection passes its requests to the transport's one `Dispatcher`. A peer is named by its public key.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ log = logging.getLogger("spikemesh.swarm.transport")
 class PeerSemaphore:
     """Limits concurrent work both in total and per peer. Each unit of work holds one permit.
 
-    Some permits are reserved for members, as decided by `is_member`. See `FairSemaphore`.
+    A third of the permits is reserved for members, as decided by `is_member`, and another third for non-members.
     """
 
     def __init__(self, max_total: int, max_per_peer: int, is_member: MemberCheck) -> None:
@@ -48,8 +52,8 @@ class MemoryBudget:
     """Bounds the memory of requests in progress by canceling some of them.
 
     Nobody waits for memory, because a peer that never finishes its request or never reads the reply could then block
-    everyone else. The peer that holds the most loses its newest request instead. A greeting is small, so it gets
-    through.
+    everyone else. The peer that holds the most loses its newest request instead. A new peer's first message
+    (its *greeting*, which shows its invite) is small, so it gets through.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -83,8 +87,9 @@ class Dispatcher:
     bounds memory use. Every request takes one of the `handler_permits` once it has been received completely. A peer
     that uploads slowly therefore occupies no handler permit and cannot delay small requests.
 
-    A non-member holds no permit while it sends or reads, because every member is a non-member until its greeting has
-    been handled. `non_member_memory` bounds its requests and their replies instead.
+    A non-member holds no permit while it sends or reads. Slow strangers could otherwise hold all of the non-members'
+    permits, and so lock out members too, who count as non-members until their greeting has been handled.
+    `non_member_memory` bounds the requests of non-members and the replies to them instead.
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_member: MemberCheck = assume_member) -> None:

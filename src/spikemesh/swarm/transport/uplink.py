@@ -1,4 +1,8 @@
-"""Write frames to peers, and share a limited upload rate between members and non-members."""
+"""Write messages to peers, and share a limited upload rate between members and non-members.
+
+Each `Connection` sends its requests and replies through the transport's one `Uplink`, as *frames*: a header with the
+kind and the length, and then the body. Under a rate limit, a frame is written in *steps* of 16 KiB.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,9 @@ STALL_S = 1.0
 class Uplink:
     """Sends the frames of all connections through one `RateLimiter`.
 
-    Under a limit, large messages take turns. If they shared the bandwidth, each would take longer, and all of them
-    could time out. Members and non-members have separate turns, so a member never waits for a non-member to read.
+    Under a limit, large messages (over 64 KiB) are sent one after another: each holds a lock, its *turn*. If they
+    shared the bandwidth, each would take longer, and all of them could time out. Members and non-members have separate
+    turns, so a member never waits for a non-member to read.
     """
 
     def __init__(self, limiter: RateLimiter, is_member: MemberCheck = assume_member) -> None:
@@ -51,7 +56,8 @@ class Uplink:
         self, stream: Any, peer_id: bytes, kind: FrameKind, body: bytes, on_send: Callable[[], None]
     ) -> None:
         is_small = len(body) <= SMALL_MESSAGE_BYTES
-        # This node decides how many requests it sends. One of them may greet a member that it does not know yet.
+        # Our own small requests always have priority. We decide how many we send, and one may be the first message
+        # to a peer that we do not know as a member yet.
         has_priority = self._is_member(peer_id) or (is_small and kind is FrameKind.REQUEST)
         turn = self._member_turn if has_priority else self._non_member_turn
         pieces = _split_frame(kind, body, STEP_BYTES)
@@ -82,6 +88,7 @@ class Uplink:
         # However many non-members there are, they have only one step in the limiter's queue.
         async with self._non_member_step:
             if self._member_turn.locked():
+                # Pause so that the step's own time is only `NON_MEMBER_SHARE` of the pause and the step together.
                 step_s = num_bytes / self._limiter.bytes_per_s
                 await asyncio.sleep(step_s / NON_MEMBER_SHARE - step_s)
             await self._limiter.acquire(num_bytes)
