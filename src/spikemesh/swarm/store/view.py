@@ -137,9 +137,7 @@ def _iter_current_wal(wal: BinaryIO) -> Iterator[bytes]:
     header = wal.read(WAL_HEADER_BYTES)
     yield header
     page_bytes = int.from_bytes(header[WAL_PAGE_SIZE], "big")
-    frame_bytes = FRAME_HEADER_BYTES + min(
-        page_bytes, 1 << 16
-    )  # No page exceeds 64 KiB, even if the header is damaged.
+    frame_bytes = FRAME_HEADER_BYTES + min(page_bytes, 1 << 16)  # A damaged header could exceed SQLite's 64 KiB.
     while frame := wal.read(frame_bytes):
         if frame[FRAME_SALT] != header[WAL_SALT]:
             return
