@@ -1,13 +1,13 @@
-"""Sync through a bucket, for nodes that cannot reach any peer directly.
+"""Sync through a bucket (shared storage, such as S3), for nodes that cannot reach any peer directly.
 
 docs/design/bucket.md is the specification. Start with `backend`, which decides when the other parts run:
 
 - `records` exchanges the records of the tail.
 - `decisions` exchanges the admin's decisions.
-- `manifests` exchanges manifests and snapshots.
-- `blobs` transfers the deltas, pages and chunks that records and manifests refer to.
+- `manifests` exchanges manifests and *snapshots*, which are manifests that were uploaded together with their sum.
+- `blobs` transfers the large data that records and manifests refer to by hash, such as deltas and pieces of sums.
 - `repair` finds damaged objects and uploads them again. `needed` tells it which objects should exist.
-- `guests` carries guests' submissions and their verdicts.
+- `guests` carries the updates of workers without an invite to a sealer, and the sealer's verdicts back.
 
 They name objects with `layout`, reach the storage through `client`, and space out their retries with `backoff`.
 

@@ -1,10 +1,11 @@
-"""Decide when a node reads from and writes to a bucket.
+"""The sync backend for a *bucket*: shared storage, such as S3, through which nodes sync without connecting.
 
-Three tasks run side by side, so that none waits for another's transfers:
+This module decides when the node reads and writes. The parts that it creates, such as `BucketRecords`, each transfer
+one kind of object. Three tasks run side by side, so that none waits for another's transfers:
 
 - One *polls*: it downloads what is new in the bucket, and uploads what the bucket lacks.
 - One uploads this node's own records, decisions and manifests as soon as they are signed.
-- One repairs damage after each poll.
+- One looks for damaged objects after each poll, and uploads them again.
 """
 
 from __future__ import annotations
@@ -95,12 +96,14 @@ class BucketBackend:
         self._is_upload_due.set()
 
     def announce_switch(self) -> None:
-        """Trigger an upload, and read the skipped records again, because they may count now."""
+        """React to new decisions or a new manifest: upload, and reread the skipped records, which may count now."""
         self._manifests.follow_roster()
         self._records.retry_all()
         self._is_upload_due.set()
 
     def has_delivered(self, records: RecordSet) -> bool:
+        """Return whether the bucket has the decisions of `records`, and its manifest or one that outranks it."""
+        # A run's first manifest follows from its definition, so it has no signed bytes (`wire`) to upload.
         has_manifest = not records.manifest.signed.wire or self._manifests.has_delivered(records.rank)
         return has_manifest and self._decisions.has_delivered(records.roster)
 
@@ -109,6 +112,7 @@ class BucketBackend:
         return await self._blobs.fetch_blob(digest, num_bytes)
 
     async def submit(self, record: Record) -> Verdict | None:
+        """Upload this guest's update for a sealer to test, and return the verdict. Return None if that fails."""
         with contextlib.suppress(TransportError, InvalidData, BlobMissing, StoreCorrupt):
             verdict = await self._inbox.submit(record, self._config.period_s)
             if verdict.state == "accepted":
@@ -144,10 +148,10 @@ class BucketBackend:
         return await self._record_outcome(self._upload_state())
 
     async def repair(self) -> None:
-        """Serve some requests and check a sample. This can take long, so `sync` does not wait for it.
+        """Upload some objects again that were reported or found damaged. This can be slow, so `sync` does not wait.
 
         Members do this. So does a node with the admin key that is no member, because it may be the only node that has
-        the data of a history reset that it has signed.
+        the sum of a manifest that it has signed, for example for a rollback.
         """
         may_repair = self._context.is_member or self._context.has_admin_key
         if not may_repair or self.error is not None:
@@ -174,7 +178,7 @@ class BucketBackend:
         if self._context.is_member or upload_all:
             await self._upload(upload_all)
         if self._context.is_sealer:
-            # Delete sealed records, but only after reading back the manifest and the pages that take their place.
+            # Delete sealed records, but only after reading back the manifest and the history that now hold them.
             manifest = self._context.ledger.manifest
             sealed_ids = self._records.find_deletable(manifest)
             confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
@@ -211,7 +215,7 @@ class BucketBackend:
             await self._upload_state()
 
     async def _upload_state(self) -> None:
-        await self._decisions.upload()  # A manifest is invalid without the decisions that name its reset and signer.
+        await self._decisions.upload()  # Readers need the decisions first, to verify the manifest.
         await self._manifests.upload()
 
     async def _record_outcome(self, work: Awaitable[None]) -> bool:

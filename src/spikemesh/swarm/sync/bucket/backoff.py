@@ -1,4 +1,9 @@
-"""Space out the attempts on an object, so that one that keeps failing costs little."""
+"""Exponential backoff for the objects in a bucket (shared storage), so that one that keeps failing costs little.
+
+Time is counted in *polls*, the node's periodic passes over the bucket. The owner of a `Backoff` calls `start_poll` once
+per poll, skips each object that is not `is_due`, and calls `postpone` after an attempt that it does not want to repeat
+at once. An object's key is its hash or its name.
+"""
 
 from __future__ import annotations
 
@@ -46,4 +51,5 @@ class Backoff:
             del self._entries[oldest]
 
     def make_all_due(self) -> None:
+        """End all waits. The attempts still count, so an object that fails again gets a long wait at once."""
         self._entries = {key: _Entry(entry.num_attempts) for key, entry in self._entries.items()}

@@ -1,4 +1,11 @@
-"""An async client for a run's bucket, which verifies what it reads."""
+"""An async client for a run's folder in a bucket (shared storage). All of `sync.bucket` reaches the storage through it.
+
+Anyone who can write to the bucket can damage its objects, so the client limits the size of each read, and can check an
+object against its expected hash. A node that finds an object missing or damaged *requests* it: it writes a marker to
+`wanted/`, and a member that sees the marker uploads the object again.
+
+The client also reads and writes the *genesis*, the run's definition, whose hash is the run's id.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +37,7 @@ Result = TypeVar("Result")
 
 PAGE_NAMES = 1000
 MAX_PAGES = 256
-"""A listing stops after `MAX_PAGES` pages, so that a folder full of junk cannot keep a poll from ending."""
+"""A listing stops after `MAX_PAGES` requests of `PAGE_NAMES` names, so that it ends even in a folder full of junk."""
 
 RANGE_BYTES = 16 << 20
 """A larger blob is downloaded with several requests."""
@@ -60,7 +67,7 @@ def describe_damaged_object(url: str, reason: str) -> Notice:
 class BucketClient:
     """Runs each call of a `Bucket` in a background thread with a timeout, so a hanging store cannot block the node.
 
-    Large downloads are buffered in `scratch_folder` (see `Scratch`).
+    Large downloads are buffered in a temporary file in `scratch_folder`. `rate_limiter` limits only uploads.
     """
 
     def __init__(
@@ -99,6 +106,7 @@ class BucketClient:
         return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _HASH.fullmatch(name)}
 
     async def get(self, name: str, max_bytes: int) -> bytes | None:
+        """Return an object, or None if it is missing. Raise `InvalidData` if it is larger than `max_bytes`."""
         return await self._call(max_bytes, lambda: self._objects.get(name, max_bytes=max_bytes))
 
     async def read_range(self, name: str, offset: int, length: int) -> bytes:
@@ -116,6 +124,7 @@ class BucketClient:
         await self._call(0, lambda: self._objects.delete(name))
 
     async def _call(self, num_bytes: int, work: Callable[[], Result]) -> Result:
+        """Run `work`, with a timeout that allows for transferring `num_bytes` over the slowest supported link."""
         limit_s = 3 * REQUEST_TIMEOUT_S + num_bytes / MIN_BYTES_PER_S
         try:
             async with asyncio.timeout(limit_s):
@@ -129,7 +138,7 @@ class BucketClient:
             await self.put(name_by_hash(Folder.WANTED, digest), b"?")
 
     async def has_length(self, name: str, num_bytes: int) -> bool:
-        """Return whether an object has this positive length, by reading only its end."""
+        """Return whether an object has this positive length: a read of 2 bytes from its last one must give just 1."""
         return len(await self.read_range(name, num_bytes - 1, 2)) == 1
 
     async def verify(self, name: str, ref: BlobRef) -> Condition:
@@ -212,7 +221,10 @@ class BucketClient:
     async def initialize_run(
         self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[Blob | None]]
     ) -> bool:
-        """Upload the initial weights and then the genesis, unless there is a genesis. Return whether it did so."""
+        """Upload the initial weights and then the genesis, unless the bucket has a genesis. Return whether it did so.
+
+        In this order, a reader that finds the genesis also finds the weights.
+        """
         if await self.read_range(GENESIS, 0, 1):
             return False
         weights_name = name_by_hash(Folder.BLOBS, genesis.init_hash)

@@ -1,4 +1,9 @@
-"""Exchange the admin's decisions through the folder `decisions/` of a bucket."""
+"""Exchange the admin's decisions through the folder `decisions/` of a bucket (shared storage).
+
+Each object is one signed decision, and is named by the hash of its bytes (its *wire*). Decisions are only ever added,
+so syncing is a set union: in each *poll*, `BucketBackend` has the node download those that it lacks, and a member
+upload those that the bucket lacks. The *roster* is the set of all decisions that the node has.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from spikemesh.swarm.sync.bucket.client import BucketClient, ObjectUnusable, des
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 
 MAX_UNUSABLE_READS = 16
-"""Maximum number of damaged or forged objects to read per poll. The next one continues with the rest."""
+"""Maximum number of damaged or forged objects to read per poll. The next poll continues with the rest."""
 
 
 class BucketDecisions:
@@ -65,14 +70,14 @@ class BucketDecisions:
             return
         try:
             await self._context.admission.admit_decisions(wires)
-        except InvalidData as error:  # The roster has no room for them, but the poll must still go on to the records.
+        except InvalidData as error:  # The roster is at its size limit, but the poll must go on to the records.
             action = "apply the admin's decisions"
             self._context.events.emit(Notice.failure(Code.DECISIONS_NOT_APPLIED, action, error, url=str(self._client)))
             for wire in wires:
                 self._backoff.postpone(blake3(wire).digest())
 
     async def _read(self, digest: bytes) -> bytes | None:
-        """Return a valid decision's encoding, or None. Report and request a damaged one."""
+        """Return a valid decision's bytes, or None. Report a damaged one, and ask the members to upload it again."""
         ledger = self._context.ledger
         try:
             wire = await self._client.get_verified(name_by_hash(Folder.DECISIONS, digest), digest, MAX_ROSTER_BYTES)

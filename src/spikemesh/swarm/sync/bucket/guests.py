@@ -1,4 +1,8 @@
-"""Carry guests' submissions and the sealers' verdicts through a bucket.
+"""Carry guests' submissions and the sealers' verdicts through a bucket (shared storage).
+
+A *guest* is a worker without an invite in a public run. It *submits* each update to a sealer, which tests it on
+held-out data and answers with a *verdict*. The guest calls `submit` until the verdict is no longer "pending". The
+sealer calls `serve` in each *poll*, its periodic pass over the bucket. They use these objects:
 
     submissions/updates/<id>      a guest's record
     submissions/deltas/<hash>     its delta
@@ -43,7 +47,7 @@ class BucketInbox:
         self._missing_deltas: set[bytes] = set()
         """The deltas that could not be downloaded. The next poll deletes their submissions, which would pile up."""
         self.num_seen = 0
-        """How often `serve` has found a submission."""
+        """How often `serve` has found a submission. While this grows, the node keeps polling at its fastest rate."""
 
     def __str__(self) -> str:
         return str(self._client)
@@ -69,7 +73,7 @@ class BucketInbox:
         return pending
 
     async def _read_verdict(self, record: Record) -> Verdict | None:
-        """Return the final verdict, if there is a valid one. Otherwise the next upload makes a sealer write it."""
+        """Return the final verdict, or None. A sealer overwrites a damaged one after the guest's next upload."""
         name = name_by_hash(Folder.VERDICTS, record.id)
         try:
             data = await self._client.get(name, MAX_VERDICT_BYTES)
@@ -126,7 +130,7 @@ class BucketInbox:
         self._context.events.emit(event)
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
-        """Download a submitted delta. Raise `TransportError` if it is missing or incomplete."""
+        """Download a submitted delta for the validator. Raise `TransportError` if it is missing or incomplete."""
         name = name_by_hash(Folder.SUBMITTED_DELTAS, digest)
         try:
             return await self._client.download(name, BlobRef(digest, num_bytes))

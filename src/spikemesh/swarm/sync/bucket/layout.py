@@ -1,4 +1,8 @@
-"""The names of the objects in a run's folder of a bucket."""
+"""The names of the objects in a run's folder of a bucket (shared storage).
+
+Most objects are named by a hash. A manifest is named by its *rank*, which decides which of two manifests wins. Object
+stores list names in ascending order, so the name is built to sort the winner first, and a reader can stop there.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +16,25 @@ GENESIS = "genesis"
 """The run's description. Its hash is the name of the run's folder."""
 
 _RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}-[0-9]{15}-([0-9a-f]{64})")
+"""Matches the result of `format_rank`, and captures its last part. 15 digits hold any counter up to `MAX_COUNTER`."""
 
 
 class Folder(StrEnum):
     """The folders of a run. Manifests and snapshots are named by their rank, and all other objects by a hash."""
 
     BLOBS = "blobs"
-    """Deltas, the initial weights, pages of the history, sealed buffers and chunks of sealed accumulators."""
+    """Deltas, the initial weights, and the pieces of each manifest's history, sum and averaged buffers."""
     UPDATES = "updates"
     """The records of the tail. Each is deleted once it is sealed."""
     DECISIONS = "decisions"
     """The admin's decisions, each named by the hash of its signed encoding."""
     MANIFESTS = "manifests"
     SNAPSHOTS = "snapshots"
-    """Copies of the manifests whose chunks are all in `BLOBS`."""
+    """Copies of those manifests whose whole sum is in `BLOBS`, so that a newcomer can start from them."""
     WANTED = "wanted"
     """Requests to upload the object with this hash again."""
     SUBMISSIONS = "submissions/updates"
-    """Guests' records that await validation."""
+    """Records of guests (workers without an invite). A sealer tests each one, and writes the result to `VERDICTS`."""
     SUBMITTED_DELTAS = "submissions/deltas"
     VERDICTS = "verdicts"
 
@@ -43,7 +48,11 @@ def name_by_rank(folder: Folder, rank: Rank) -> str:
 
 
 def format_rank(rank: Rank) -> str:
-    """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank."""
+    """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank.
+
+    The parts are in the order in which ranks compare them. The first three name the manifest's *history reset*, the
+    admin's latest removal of updates or of a sealer. Then come the length of the history and the manifest's hash.
+    """
     parts = (
         _invert_counter(rank.reset.num_removed_sealers),
         _invert_counter(rank.reset.number),

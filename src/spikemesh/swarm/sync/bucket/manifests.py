@@ -1,8 +1,13 @@
-"""Exchange manifests and snapshots through a bucket.
+"""Exchange manifests through a bucket (shared storage). `BucketBackend` calls this in each of its periodic *polls*.
 
-Uploading a whole sum with every manifest would be expensive, so most manifests come only with their new deltas. A
-*snapshot* is a manifest whose chunks are in the bucket too. A newcomer adopts the newest snapshot, and adds the deltas
-that were sealed after it. See docs/design/bucket.md.
+A manifest refers by hash to *blobs*: the *pages* that hold its history, the *chunks* of its sum, and its *buffers*
+(tensors that are averaged instead of summed). Uploading the whole sum with every manifest would be expensive, so most
+manifests come only with their new deltas. A *snapshot* is a manifest whose chunks are in the bucket too. A newcomer
+adopts the newest snapshot, and adds the deltas that were sealed after it.
+
+"Newest" means highest in *rank*, the order in which manifests replace each other. File names encode the rank, so that a
+listing starts with the newest. `BucketRepair` and a sealer's cleanup use the last section of the class. See
+docs/design/bucket.md.
 """
 
 from __future__ import annotations
@@ -30,13 +35,13 @@ from spikemesh.swarm.sync.bucket.needed import NeededObjects, list_sealed_since,
 from spikemesh.swarm.sync.downloader import BlobSource
 
 MAX_MANIFEST_READS = 16
-"""Maximum number of invalid manifests to read per listing. The next one continues with the rest."""
+"""Maximum number of invalid manifests to read per listing. The next listing continues with the rest."""
 
 MAX_CONFIRMED_PAGES = 16
 """Maximum number of pages to read back per poll, before the records on them are deleted."""
 
 MAX_UPLOADED_DELTAS = 16_384
-"""A bucket that is further behind than this gets a snapshot instead of the deltas."""
+"""A bucket that is behind by more than this many updates gets a snapshot instead of the deltas."""
 
 SNAPSHOT_RATIO = 4
 """A snapshot is uploaded once the deltas sealed since the last one are this many times as large as the chunks."""
@@ -67,6 +72,7 @@ class BucketManifests:
         self._roster = context.ledger.roster
         self._has_listed_snapshots = False
         self._absent_at_last_poll: Rank | None = None
+        """The rank of this node's manifest at the last poll, if the bucket lacked that manifest."""
         self.newest: SignedManifest | None = None
         self.snapshot: SignedManifest | None = None
 
@@ -74,7 +80,11 @@ class BucketManifests:
         return self.newest is not None and self.newest.rank >= rank
 
     def follow_roster(self) -> None:
-        """Forget the manifests that new decisions have voided, and read those again that they may have made valid."""
+        """Take new decisions of the admin (a changed *roster*) into account.
+
+        A manifest is *void* if a sealer has signed it after being removed, and is then forgotten. Manifests that were
+        invalid are read again, because a new decision may have named their signer as a sealer.
+        """
         roster = self._context.ledger.roster
         if roster is self._roster:
             return
@@ -113,7 +123,7 @@ class BucketManifests:
             self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
 
     async def _find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
-        """Return the highest-ranking valid manifest in `folder`. `known` is not read again if its size is right."""
+        """Return the highest-ranking valid manifest in `folder`. `known`, the last result, is not read again."""
         known_entry = None if known is None else (format_rank(known.rank), len(known.wire))
         num_invalid = 0
         async for file_name, num_bytes in self._client.iter_folder(folder):
@@ -135,7 +145,7 @@ class BucketManifests:
         return None
 
     async def _read(self, folder: Folder, file_name: str, manifest_id: bytes) -> SignedManifest | None:
-        """Return a valid manifest, or None. Report and request a damaged one."""
+        """Return a valid manifest, or None. Report a damaged one, and ask the members to upload it again."""
         try:
             wire = await self._client.get_verified(f"{folder}/{file_name}", manifest_id, MAX_MANIFEST_BYTES)
         except ObjectUnusable as error:
@@ -144,7 +154,7 @@ class BucketManifests:
             return None
         try:
             signed = await self._context.catch_up.verify(wire or b"")
-        except InvalidData:  # It matches its name, so it is not damaged. It is forged, void, or on an unknown reset.
+        except InvalidData:  # It matches its name, so it is not damaged. It is forged, void, or needs newer decisions.
             return None
         return signed if format_rank(signed.rank) == file_name else None
 
@@ -161,7 +171,7 @@ class BucketManifests:
     # --- Uploading
 
     async def upload_if_overdue(self, *, at_once: bool) -> None:
-        """Upload this node's manifest if it was also absent at the last poll, or with `at_once` if it is absent."""
+        """Upload this node's manifest if its signer has had a whole poll to do so. `at_once` skips that wait."""
         rank = self._context.ledger.records.rank
         if at_once or rank == self._absent_at_last_poll:
             await self.upload()
@@ -181,7 +191,7 @@ class BucketManifests:
         previous = self._get_body(self.newest)
         uploaded = set(previous.pages_and_buffers)
         if not await self._blobs.upload_all(ref.hash for ref in manifest.body.pages_and_buffers if ref not in uploaded):
-            return  # The manifest has changed meanwhile.
+            return  # The node has adopted another manifest meanwhile, and deleted a blob of this one.
 
         # If no deltas lead to it from the bucket's previous manifest, readers need its chunks.
         follows_from_deltas = await self._upload_deltas(previous, manifest)
@@ -225,7 +235,7 @@ class BucketManifests:
         self._remember_snapshot(manifest.signed)
 
     def _get_body(self, signed: SignedManifest | None) -> ManifestBody:
-        """Return a manifest's body. None stands for the manifest that the genesis implies."""
+        """Return a manifest's body. None stands for the run's first manifest, whose history is empty."""
         ledger = self._context.ledger
         return Manifest.initial(ledger.genesis, ledger.run_id).body if signed is None else signed.body
 
@@ -272,7 +282,7 @@ class BucketManifests:
         return confirmed
 
     async def _confirm(self, name: str, ref: BlobRef) -> bool:
-        """Return whether an object is intact. If it is not, request it, which makes a member repair it."""
+        """Return whether an object is intact. If it is not, ask the members to upload it again."""
         is_intact = await self._client.verify(name, ref) == "intact"
         if not is_intact:
             await self._client.request(ref.hash)

@@ -1,4 +1,18 @@
-"""Which objects a bucket must have, so that a newcomer can reach the run's current model through it alone."""
+"""List the objects that a bucket (shared storage) must have, so that a newcomer can get the model from it alone.
+
+A newcomer builds the current model in these steps, and the list has the objects of each:
+
+1. It reads the *genesis*, which defines the run, the initial weights and the admin's decisions.
+2. It loads the newest *snapshot*: a manifest that was uploaded together with its sum, in pieces called *chunks*.
+3. It moves on to the newest manifest, by adding the deltas that were sealed after the snapshot.
+4. It adds the tail, for which it needs the records and their deltas.
+
+In steps 2 and 3, it also reads the manifest's *buffers* (tensors that are averaged instead of summed) and its *pages*,
+which hold the history, 256 records each. Chunks, buffers, pages and deltas are *blobs*, and are named by their hashes.
+
+`BucketRepair` uses the list to look up the objects that other nodes have requested (`find`), and to pick objects for
+spot checks (`choose`). `BucketManifests` uses it to tell which failed downloads mean that the bucket is damaged.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +33,9 @@ class NeededObject:
     Attributes:
         name: Its name in the bucket.
         ref: The hash and size of its content.
-        content: The content, unless the object is a blob.
-        is_replaceable: Whether a snapshot of the current manifest would make it unnecessary.
+        content: The bytes to upload. None for a blob, which is read from the node's store when it is needed.
+        is_replaceable: Whether a snapshot of the newest manifest would make the object unnecessary. A node that no
+            longer has the object can then repair the bucket by uploading such a snapshot.
     """
 
     name: str
@@ -33,13 +48,15 @@ class NeededObject:
 class NeededObjects:
     """The objects that a bucket must have, as far as one node knows.
 
-    They do not include older manifests and snapshots, or the deltas that `snapshot` covers.
+    They do not include older manifests and snapshots, or the deltas that are already in the sum of `snapshot`.
 
     Attributes:
-        genesis: The run's genesis, or None if the node cannot upload the initial weights that must precede it.
+        genesis: The run's genesis. None leaves it and the initial weights off the list, as for a node that does not
+            store these weights.
         newest: The bucket's highest-ranking manifest.
         snapshot: The bucket's highest-ranking snapshot.
-        manifest: `newest` with its history, if the node has that.
+        manifest: `newest` together with its history. If the node lacks that history, this is None, and the sealed
+            deltas cannot be listed.
         decisions: The decisions that the bucket lists.
         tail: The records of the node's tail that the bucket lists.
     """
@@ -55,7 +72,7 @@ class NeededObjects:
         return chain.from_iterable(list_kind() for list_kind in self._get_kinds())
 
     def find(self, digests: Iterable[bytes]) -> dict[bytes, list[NeededObject]]:
-        """Return the objects that have one of these hashes, by hash. A manifest and its snapshot have the same."""
+        """Return the objects with these hashes, by hash. A manifest in both `manifests/` and `snapshots/` gives two."""
         wanted = set(digests)
         found: dict[bytes, list[NeededObject]] = {}
         for needed in self:
@@ -64,7 +81,11 @@ class NeededObjects:
         return found
 
     def choose(self, turn: int, rng: random.Random) -> NeededObject | None:
-        """Return a random object of the kind whose turn it is. Kinds take turns, so that none crowds out the others."""
+        """Return a random object of one kind, or None if there is none of that kind.
+
+        The caller increments `turn` with each call, so the kinds take turns. In a uniform sample, thousands of deltas
+        would crowd out the one genesis.
+        """
         kinds = self._get_kinds()
         list_kind = kinds[turn % len(kinds)]
         objects = list_kind()
@@ -106,11 +127,14 @@ class NeededObjects:
     def _list_pages_and_buffers(self) -> list[NeededObject]:
         current = () if self.newest is None else self.newest.body.pages_and_buffers
         of_snapshot = () if self.snapshot is None else self.snapshot.body.pages_and_buffers
+        # The snapshot's last page may have been filled further since, and its buffers may have changed. The newest
+        # manifest then lists other hashes, but loading the snapshot still takes these *outgrown* versions.
         outgrown = sorted(set(of_snapshot) - set(current), key=lambda page: page.hash)
         return [*map(_describe_blob, current), *(_describe_blob(page, is_replaceable=True) for page in outgrown)]
 
     def _list_chunks(self) -> list[NeededObject]:
         chunks = () if self.snapshot is None else self.snapshot.body.chunks
+        # A chunk of zeros is encoded in 0 bytes, and has no object.
         return [_describe_blob(chunk, is_replaceable=True) for chunk in chunks if chunk.num_bytes]
 
     def _list_sealed_deltas(self) -> list[NeededObject]:
@@ -128,20 +152,25 @@ class NeededObjects:
 
 
 def list_sealed_since(manifest: Manifest, start: int) -> list[Record]:
-    """Return the sealed updates from position `start` on."""
+    """Return the updates from position `start` of the history on, except those that the admin has removed."""
     return [entry.record for entry in manifest.iter_entries(start) if entry.removal is None]
 
 
 def only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
-    """Return whether the sum of `manifest` is that of `previous` plus the deltas that it has sealed since."""
+    """Return whether the sum of `manifest` is that of `previous` plus the deltas that it has sealed since.
+
+    If so, a node that has `previous` can follow by adding deltas. If not, the bucket needs a snapshot of `manifest`.
+    """
     body = manifest.body
-    # A return to a restore point may keep the removals and yet change the sum. Like any rollback, it has a new id.
+    # The admin must not have undone any updates. A return to a restore point (a saved older model) may keep the list of
+    # removed updates and yet change the sum, but like any rollback, it changes the rollback id.
     if previous.rollback_id != body.rollback_id or previous.removals != body.removals:
         return False
     if previous.num_updates == body.num_updates and previous.chunks != body.chunks:
         return False
     if previous.num_updates > body.num_updates:
         return False
+    # The old history must be a prefix of the new one, so that prefix must pack into the same pages.
     return previous.pages == manifest.history.describe_pages(previous.num_updates)
 
 

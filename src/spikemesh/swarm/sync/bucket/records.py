@@ -1,4 +1,12 @@
-"""Exchange the records of the tail through the folder `updates/` of a bucket."""
+"""Exchange the records of the tail through the folder `updates/` of a bucket (shared storage).
+
+A *record* is an update's signed bytes (its *wire*), and is named by their hash, its id. Its delta is uploaded first, to
+another folder, so a listed record implies that the bucket has received the delta.
+
+In each of its periodic *polls*, `BucketBackend` calls `download`, which lists the folder, and on a member then uploads
+what that listing lacked. A sealer also deletes the records that it has sealed, which keeps listings short. Their deltas
+stay. To *request* a damaged object is to leave a marker that asks the members to upload it again.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +76,10 @@ class BucketRecords:
         await self._upload_absent(lambda record: record.body.signer == own_id)
 
     async def upload_others(self, *, at_once: bool) -> None:
-        """Upload the records that were also absent at the last poll, or with `at_once` all that are absent."""
+        """Upload the records that the bucket also lacked at the last poll, or with `at_once` all that it lacks.
+
+        The wait gives each record's signer time to upload it, so that not every member does.
+        """
         await self._upload_absent(lambda record: at_once or record.id in self._absent_at_last_poll)
         self._absent_at_last_poll = self._context.ledger.records.tail.keys() - self._listed
 
@@ -96,7 +107,7 @@ class BucketRecords:
             self._deletion_backoff.postpone(Folder.UPDATES)
 
     def retry_all(self) -> None:
-        """Read the skipped records again at the next poll."""
+        """Read the skipped records again at the next poll, because new decisions or a new manifest may admit them."""
         self._read_backoff.make_all_due()
 
     async def download(self, source: BlobSource) -> None:

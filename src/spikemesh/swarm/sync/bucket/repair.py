@@ -1,10 +1,14 @@
-"""Find damaged objects in a bucket, and upload them again.
+"""Find damaged objects in a bucket (shared storage), and upload them again. This runs after each *poll* of the bucket.
 
-A member learns of damage in two ways. A node that could not use an object leaves a request in `wanted/`. The member
-also checks random samples at a low, fixed rate, so that damage can heal before anyone needs the object.
+A member learns of damage in two ways. A node that could not use an object leaves a *request* in `wanted/`, named by the
+object's hash. The member also checks random samples at a low, fixed rate, so that damage can heal before anyone needs
+the object. It draws them from `NeededObjects`, the list of all that a newcomer would download.
 
 Anyone who can write to the bucket can leave a request. The member therefore reads the whole object before it uploads
 anything, so a false request costs it no upload.
+
+The member may have deleted its own copy of an old object. It then uploads a *snapshot*: the newest manifest together
+with its whole sum, in pieces called *chunks*. Newcomers start from there, and need no older delta or chunk.
 """
 
 from __future__ import annotations
@@ -61,7 +65,8 @@ class BucketRepair:
         self._lock = asyncio.Lock()
         self._backoff = Backoff()
         """Limits the work on each hash, because a writer can damage or request an object again and again."""
-        self._turn = rng.randrange(1 << 16)  # A node that runs only briefly must not always check the same kind.
+        self._turn = rng.randrange(1 << 16)
+        """Selects the kind of object to sample. It starts at random, so that short-lived nodes check all kinds too."""
         self._next_sample_s = 0.0
 
     async def run_once(self) -> None:
@@ -73,7 +78,7 @@ class BucketRepair:
             await self._add_missing_snapshot()
 
     async def upload_run_if_absent(self) -> None:
-        """Upload the initial weights and the genesis, unless the bucket has a genesis."""
+        """Upload the initial weights and the genesis (the run's definition), unless the bucket has one."""
         genesis = self._context.ledger.genesis
         if await self._client.initialize_run(genesis, partial(self._blobs.read_local, genesis.init_hash)):
             url = str(self._client)
