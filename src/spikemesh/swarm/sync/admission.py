@@ -1,12 +1,12 @@
-"""Validate incoming records and add them to the ledger.
+"""Validate incoming records and add them to the ledger, the node's copy of the run.
 
-Records come from peers or from buckets. A record contains only the hash of its delta, which is downloaded separately.
-Each record is *admitted* in these steps:
+The sync backends pass `admit` the records that they get from peers or buckets (shared storage). A record contains only
+the hash of its delta, which is downloaded separately. Each record is *admitted* in these steps:
 
-1. Decode the record, check that it counts under this node's roster and manifest, and verify its signatures.
+1. Decode the record, check that it counts under this node's decisions and manifest, and verify its signatures.
 2. Download and validate its delta, if the disk budget has room for it.
 3. Write the delta and the record to disk.
-4. Add the record to the node's in-memory replica. Only now can it be forwarded to other peers.
+4. Add the record to the node's state in memory. Only now can it be forwarded to other peers.
 
 A record's *wire* is its bytes, and their BLAKE3 hash is the record's id. The *announcer* of a record is the peer or
 bucket that sent the record to this node. The *sender* of a delta is the source that this node expects to deliver the
@@ -16,6 +16,8 @@ Most of this module keeps a peer that announces records and then withholds their
 Each download has a deadline, based on the delta's size and this node's estimated download speed. A download that misses
 its deadline is *overdue*, and the peer that it is waiting for is marked as *slow*. An overdue download keeps running,
 because the peer may only have a slow link, but it no longer counts toward the limit on concurrent downloads.
+
+This module also holds the ledger's lock, so every other change, such as a new manifest, runs through `change`.
 """
 
 from __future__ import annotations
@@ -116,6 +118,7 @@ class Admission:
         self._changed = asyncio.Condition()
         self._fetch_permits = FairSemaphore(MAX_FETCHES)
         self._sender_limits: WeakValueDictionary[tuple[bytes, bool], asyncio.Semaphore] = WeakValueDictionary()
+        """Limits the downloads per (sender, whether it is slow). An entry disappears when no download uses it."""
         self._overdue = OverdueFetches(MAX_OVERDUE_BYTES)
         self._batches = list[_Batch]()
         self._rejected: OrderedDict[bytes, None] = OrderedDict()
@@ -156,7 +159,7 @@ class Admission:
             await batch.has_ended.wait()
 
     def has_priority(self, peer_id: bytes) -> bool:
-        """Return whether a peer's records may use the reserved share of this node's queues and downloads.
+        """Return whether a peer's records may use the third of this node's queues and downloads that is reserved.
 
         That holds for a sealer, and for a member that has an update in the model. Membership alone is not enough,
         because one invite admits any number of keys, which could all withhold their deltas.
@@ -262,8 +265,8 @@ class Admission:
     async def _insert_downloaded(self) -> None:
         """Insert what all batches have downloaded so far, because one pass over the accumulator can add many deltas."""
         async with self._changed:
-            # Other batches may have finished downloads while this one waited for the lock, or have inserted its
-            # records.
+            # Other batches may have finished downloads while this one waited for the lock, or may have inserted this
+            # batch's records already.
             ready = list[tuple[Record, Blob]]()
             for batch in self._batches:
                 ready += batch.downloaded

@@ -1,7 +1,23 @@
-"""The interface between a node and its sync backends.
+"""The interface between a node and its sync backends, which exchange the run's data with other nodes.
 
-A backend exchanges records and manifests with other nodes. Large data, such as a delta, is transferred separately as a
-blob.
+There are two backends: `GossipBackend` talks to peers, and `BucketBackend` polls shared storage. The node calls a
+backend through `SyncBackend`, and the backend calls the node through `NodeContext`. To add one, append it to
+`Node.backends` before the node runs. docs/how-to/extend.md has a complete example.
+
+A backend sends the signed bytes (`.wire`) of three things in `context.ledger.records`: the decisions
+(`.roster.signed`), the manifest (`.manifest.signed`) and the records of the tail (`.tail`). These refer by hash to
+*blobs*, such as deltas, which the backend reads with `context.ledger.sums.read_blob` and must also make available.
+
+A backend limits the size of what it reads, but validates nothing. It passes the received bytes on in this order,
+because each kind is judged by the ones before it:
+
+1. Decisions go to `context.admission.admit_decisions(wires)`, which raises `InvalidData` for a bad one.
+2. A manifest goes to `context.catch_up.verify(wire)`, which raises likewise, and the result to
+   `context.catch_up.adopt(signed, [source])`.
+3. Records go to `context.admission.admit(wires, source)`, which drops bad ones.
+
+The node downloads the blobs from `source`. That is a peer's address, or any object with an async method
+`fetch_blob(digest, num_bytes)` that returns the blob or raises `TransportError`.
 """
 
 from __future__ import annotations
@@ -24,52 +40,78 @@ from spikemesh.swarm.sync.downloader import Downloader, Source
 
 
 class SyncBackend(Protocol):
-    """A mechanism for exchanging records, decisions, manifests and blobs with other nodes."""
+    """What a node calls on each of its backends, always in the event loop. No method may block that loop."""
 
     async def run(self) -> None:
         """Sync until canceled. Let local disk errors propagate, but handle every error that another node causes."""
 
     def announce(self, records: Sequence[Record]) -> None:
-        """Schedule newly inserted records to be sent to other nodes soon."""
+        """Note that these own or received records have joined the tail. A backend that polls may ignore this."""
 
     def announce_switch(self) -> None:
-        """Schedule the decisions and the manifest to be sent soon, because this node has switched to new ones."""
+        """Note that the node has switched to new decisions or a new manifest. A backend that polls may ignore this."""
 
     async def submit(self, record: Record) -> Verdict | None:
-        """Submit a guest's update to a sealer, and return the verdict so far. None means unreachable."""
+        """Take this node's update to a sealer's `Validator`, because this node is a guest and may not publish it.
+
+        The node repeats the call until the update counts or is refused, so do not wait for the sealer's test. The
+        update's delta is in the node's store.
+
+        Returns:
+            A verdict whose `state` is "pending", "accepted" or "refused". None if this backend reaches no sealer or
+            does not carry guests' updates, in which case the node tries its next backend.
+        """
 
     def has_delivered(self, records: RecordSet) -> bool:
-        """Return whether another node or a bucket is known to have these decisions, and at least this manifest."""
+        """Return whether a member or a bucket is known to have the decisions of `records`, and its manifest.
+
+        A manifest that outranks it counts too, and the tail does not matter. An admin's command asks this to learn
+        whether its decision has left this machine.
+        """
 
 
 class Validator(Protocol):
-    """Validates guests' updates on a sealer. See `swarm.roles.guest_validator.GuestValidator`."""
+    """Tests guests' updates on held-out data, and publishes those that pass. `GuestValidator` implements it.
+
+    A *guest* is a worker without an invite in a public run. On a sealer, a backend hands guests' updates to `submit`.
+    """
 
     num_refused: Counter[bytes]
+    """The number of refused updates, by the guest's public key."""
 
     @property
-    def is_active(self) -> bool: ...
+    def is_active(self) -> bool:
+        """Whether this node is a sealer that can measure the loss now. Call `submit` only if it is."""
+
     @property
-    def num_queued(self) -> int: ...
-    def submit(self, wire: bytes, source: Source) -> Verdict: ...
-    async def wait_until_idle(self) -> None: ...
-    async def run(self) -> None: ...
+    def num_queued(self) -> int:
+        """The number of updates that await a verdict."""
+
+    def submit(self, wire: bytes, source: Source) -> Verdict:
+        """Queue a guest's signed record, whose delta `source` has. Repeat the call while the verdict is "pending"."""
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the queue is empty."""
+
+    async def run(self) -> None:
+        """Work through the queue until canceled. The node calls this."""
 
 
 @dataclass(kw_only=True)
 class NodeContext:
-    """The parts of a node that a backend may use.
+    """The parts of a node that its backends and its roles, such as the sealer, may use.
 
     Attributes:
         identity: The node's key pair.
-        proof: Shows that the node holds an invite, if it does.
-        ledger: The node's records and its accumulator.
+        proof: The node's public key, signed with its invite. None if it has no invite.
+        ledger: The node's copy of the run. Change it only through `admission`, which holds the lock.
         admission: Validates received records and adds them to the ledger.
         downloader: Downloads blobs from peers and buckets.
         catch_up: Adopts received manifests.
-        offload: Runs blocking work outside the event loop.
+        events: Takes the notices for the node's user.
+        offload: `await offload(work, *args)` runs blocking work outside the event loop.
         has_admin_key: Whether the node can sign decisions.
-        validator: Set if the node can measure the loss of a public run.
+        validator: None unless the run is public and the node can measure its loss.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 

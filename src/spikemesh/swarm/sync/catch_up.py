@@ -1,8 +1,12 @@
-"""Adopt higher manifests, whether this node is one manifest behind or has just joined.
+"""Adopt newer manifests, whether this node is one manifest behind or has just joined.
 
-To adopt a manifest, a node needs the *pages* that list its history, its buffers, and the *chunks* of its sealed
-accumulator. The manifest holds the hashes of all these, so no source can forge them. The node gets the chunks in one of
-two ways, and prefers the one that downloads less:
+Gossip calls `offer`, which queues a manifest, and a bucket (shared storage) calls `adopt` directly. A manifest is
+adopted if it has a higher *rank* than the node's: it follows a later removal by the admin, or else has a longer
+history.
+
+To adopt a manifest, a node needs the *pages* that hold its history, its *buffers* (tensors that are averaged instead of
+summed), and the *chunks* into which its sum is cut. The manifest holds the hashes of all these, so no source can forge
+them. The node gets the chunks in one of two ways, and prefers the one that downloads less:
 
 - It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
 - It downloads the chunks, which is called loading a snapshot.
@@ -12,6 +16,8 @@ manifest. See docs/design/membership.md.
 
 A source can still waste the node's time, by offering a manifest and then withholding its data. Members and buckets are
 *trusted* not to do that. Anyone else can make up any number of keys, so their offers come last and can be interrupted.
+
+A second task recomputes the node's own sum when a member reports the same records but another sum.
 """
 
 from __future__ import annotations
@@ -257,7 +263,7 @@ class CatchUp:
         pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
         await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
 
-        # Only now can the node check that the sealer has kept the history that the admin's reset prescribes.
+        # Only now can the node check that the sealer has kept the history from the admin's latest removal (*reset*).
         manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
         if not await self._offload(ledger.roster.starts_with_reset, manifest):
             raise InvalidData("the manifest's history does not start with that of its reset")
@@ -360,7 +366,7 @@ class CatchUp:
             blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources)
             delta = await self._offload(ledger.sums.check_delta, body, blob)
             batch.append((delta, weight))
-            if stored is None:  # Keep the download, for a retry and later for the archive.
+            if stored is None:  # Keep the download, for a retry and later to serve peers or undo the update.
                 self._admission.num_deltas_fetched += 1
                 await self._admission.change(ledger.stage_delta, body, blob)
 

@@ -1,6 +1,8 @@
 """Download blobs from peers and buckets.
 
-A small blob is downloaded in one request. `multipart` downloads one that is larger than `PART_BYTES`.
+A *blob* is data that is named by its hash, such as a delta, so any source will do and the result can be verified. A
+running node calls `Downloader.download`, which tries both peers and buckets (shared storage). `fetch_blob` is the half
+that asks peers. It gets a small blob in one request, and leaves one above `PART_BYTES` (1 MiB) to `multipart`.
 
 A request for a small blob has a *deadline*, which is based on this node's estimated download speed. A source that
 misses the deadline is marked as *slow*, and the next source is asked as well.
@@ -45,7 +47,7 @@ MAX_SLOW_PEERS = 1024
 
 
 class BlobSource(Protocol):
-    """A source of deltas other than a peer, such as a bucket."""
+    """A source of blobs other than a peer, such as a bucket."""
 
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download the blob with this hash and length, or raise `TransportError` if it is unavailable."""
@@ -111,6 +113,7 @@ class Downlink:
             self._in_flight_bytes -= num_bytes
 
     def _update_rate(self, num_bytes: int, elapsed_s: float) -> None:
+        """Raise the estimate at once, but lower it only halfway, because the sender may have been the slow side."""
         rate = num_bytes / max(elapsed_s, 1e-3)
         if rate > self._bytes_per_s:
             self._bytes_per_s = rate
@@ -122,7 +125,7 @@ class Downloader:
     """Downloads the blobs of one node, from any source.
 
     Args:
-        folder: Where a large blob is assembled (see `Scratch`).
+        folder: The folder for the temporary file in which a large blob is assembled.
     """
 
     def __init__(self, transport: Transport, peers: PeerTable, offload: Offload, folder: Path | None) -> None:
@@ -188,7 +191,7 @@ def _compute_hash(blob: Blob) -> bytes:
 
 
 class OverdueFetches:
-    """Overdue downloads that are still running. The oldest is canceled when their total size exceeds `max_bytes`."""
+    """Downloads that `Admission` lets run past their deadline. Above `max_bytes` in total, the oldest is canceled."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -232,8 +235,8 @@ async def fetch_blob(
         num_bytes: The blob's exact size.
         cache: Keeps the parts of a large blob, so that a later call can resume the download.
         downlink: The speed estimate and the list of slow peers, shared between downloads.
-        folder: Where a large blob is assembled (see `Scratch`).
-        is_trusted: Returns whether a source's part list is preferred to those of other sources.
+        folder: The folder for the temporary file in which a large blob is assembled.
+        is_trusted: Returns whether to prefer a peer's word on the hashes of a large blob's parts.
 
     Raises:
         PeerUnreachable: No source delivered the blob.

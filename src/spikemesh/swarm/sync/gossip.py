@@ -7,7 +7,9 @@ New records, decisions and manifests are *pushed* to a few peers immediately. In
 a push and a reconciliation are an *exchange* of messages with one peer, as defined in `crdt.sync`. See Demers et al.,
 "Epidemic algorithms for replicated database maintenance" (1987).
 
-Members get priority over other peers, because an attacker can create any number of identities.
+Before its first exchange with a peer, a node *greets* it: the two swap their addresses, their proofs of membership and
+a few other peers' addresses. Members get priority over other peers, because an attacker can create any number of
+identities. A *permit* is a place in a `FairSemaphore`, which reserves a third of its places for peers with priority.
 """
 
 from __future__ import annotations
@@ -110,6 +112,7 @@ class GossipBackend:
         self._has_switched = False
         self._comparing: dict[bytes, asyncio.Event] = {}  # Each event is set when the comparison with that peer ends.
         self._inbound: asyncio.Queue[tuple[Peer, tuple[bytes, ...], bool]] = asyncio.Queue()
+        """The inbox. Each entry has the sender, its encoded records, and whether the sender has priority."""
         self._inbox_permits = FairSemaphore(MAX_INBOX)
         self._admission_permits = FairSemaphore(MAX_ADMISSIONS)
         self.diverged: set[bytes] = set()
@@ -121,17 +124,19 @@ class GossipBackend:
         self._has_news.set()
 
     def announce_switch(self) -> None:
-        """Schedule a push of the decisions and the manifest."""
+        """Schedule a push of the decisions and the manifest, because this node has switched to new ones."""
         self._has_switched = True
         self._has_news.set()
 
     def has_delivered(self, records: RecordSet) -> bool:
+        """Return whether a reachable member has reported the same decisions, and a manifest that ranks no lower."""
         # Anyone can report a rank, so a stranger's report is no evidence that the run has the manifest.
         members = (peer for peer in self._peers.reachable() if records.roster.is_member(peer.address.id, peer.proof))
         informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
         return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
     async def submit(self, record: Record) -> Verdict | None:
+        """Ask the first sealer that answers for its verdict on this guest's update. Return None if none answers."""
         for key in self._ledger.records.sealers_in_turn:
             sealer = self._peers.get(key)
             if sealer is None or not (sealer.is_reachable or sealer.is_due(self._clock.monotonic_s())):
@@ -249,7 +254,7 @@ class GossipBackend:
             self._peers.record_failure(address.id)
             return False
         if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:
-            # The peer may have announced that it has finished while this reply was on its way.
+            # While this reply was on its way, the peer has announced that it has finished training. Do not undo that.
             welcome = msgspec.structs.replace(welcome, is_training=False)
         self._peers.record_greeting(address.id, welcome, self._ledger.run_id)
 

@@ -1,7 +1,11 @@
 """The peer table: addresses, reachability and retry times of the peers that a node knows.
 
-A peer is *confirmed* once it has responded to this node or has sent this node a greeting. A peer is *lost* if it is
-confirmed but currently unreachable.
+Gossip and the downloader pick their partners from it, and report back whether each one responded. Anyone can make up
+keys, so the table is bounded and favors members. A peer shows that it is one with a *proof*, its key signed with an
+invite. The proof comes in a *greeting*: the `Hello` with which a node introduces itself, or the `Welcome` in reply.
+
+A peer is *confirmed* once it has responded to this node or has greeted it. A peer is *lost* if it is confirmed but
+currently unreachable.
 
 A peer's *own address* comes from the peer itself, or from a ticket. Only own addresses are saved and passed on. An
 address that a third node has *reported* may be forged. It is never dialed together with the own address, because one
@@ -51,6 +55,7 @@ class Peer:
     is_rumored: bool = False
     """Whether only a non-member says that this peer exists."""
     failures: int = 0
+    """The number of failed requests since the last success."""
     retry_at_s: float = 0.0
     is_reachable: bool = False
     throttled_until_s: float = 0.0
@@ -61,10 +66,11 @@ class Peer:
     set_digest: bytes = b""
     """A hash of all records that the peer had when it last synced with this node."""
     digest: bytes = b""
-    """The digest of the peer's accumulator at that time."""
+    """A hash of the peer's merged model at that time."""
     roster_digest: bytes = b""
+    """A hash of the admin's decisions that the peer had at that time."""
     rank: Rank | None = None
-    """The rank that the peer last reported for its manifest."""
+    """The rank that the peer last reported for its manifest. Of two manifests, the one with the higher rank wins."""
     proof: Proof | None = None
     """The verified proof of the peer's invite."""
     is_training: bool = False
@@ -165,8 +171,8 @@ class PeerTable:
     def _choose_evicted(self) -> bytes:
         """Choose the peer to evict for one that has contacted this node, which must always get a place.
 
-        While non-members hold more than a third of the table, it is one of them. They can thus neither push out the
-        members with fake identities, nor be locked out of a large run.
+        While non-members hold more than a third of the table, a non-member is evicted, and otherwise any peer.
+        Non-members can thus neither push out the members with fake identities, nor be locked out of a large run.
         """
         all_ids = [*self._unreachable, *self._reachable]
         non_members = [peer_id for peer_id in all_ids if not self.is_member(peer_id)]

@@ -1,4 +1,7 @@
-"""Notice damaged blobs, and replace them.
+"""Notice damaged blobs on this node's disk, and replace them. Every node runs `Repair` as a background task.
+
+A *blob* is a file that is named by its hash, such as a delta, a piece of the sum, or a *page* (256 records of the
+history). The *ledger* is the node's copy of the run, and knows which blobs it needs.
 
 Every read of a blob checks its hash, and moves a damaged file out of the store. A damaged blob is therefore noticed in
 the same way as a deleted one: the ledger needs it, and the store does not list it. It is then rebuilt from what this
@@ -39,10 +42,10 @@ SCRUB_PERIOD_S = 24 * 3600.0
 """Shortest time between two reads of the same blob by the scrub."""
 
 NUM_CHECKED_PAGES = 4
-"""Each check looks up the records of this many pages in the history's index, to find out if the index is damaged."""
+"""Each check tests the *index*, the file that maps records to their pages, with the records of this many pages."""
 
 NUM_COUNTED_DELTAS = 16_384
-"""Each check tests for this many older deltas of the archive whether they are stored.
+"""Each check tests for this many more sealed deltas whether they are still stored.
 
 The node tells the admin how far back it could undo updates, which depends on the deltas that it has. Looking for a
 million of them at startup would take too long, so it starts with the newest, and each check goes further back.
@@ -168,7 +171,7 @@ def name_lost_blobs(ledger: Ledger, digests: Iterable[bytes]) -> tuple[str, ...]
 
 
 def make_damage_error(ledger: Ledger) -> StoreCorrupt:
-    """Return the error for a ledger that `is_damaged`."""
+    """Return the error for a ledger that `is_damaged`, which means that it could not load its model at startup."""
     paths = name_lost_blobs(ledger, ledger.lost_at_start)
     return StoreCorrupt(
         f"this node has no model, because these files are missing or damaged: {', '.join(paths)}. Nothing was deleted.",

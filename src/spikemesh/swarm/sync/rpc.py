@@ -33,6 +33,7 @@ A request's timeout is `REQUEST_TIMEOUT_S` plus the time that its data takes at 
 enough time, while a small request to an unresponsive peer still times out quickly.
 """
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
+"""The largest piece of a blob that one reply may carry, plus room for the rest of the message."""
 MAX_INLINE_DECODE_BYTES = 64 * 1024
 
 
@@ -69,7 +70,7 @@ async def call_peer(
 
 
 async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:
-    """Download a run's genesis.
+    """Download a run's genesis, which is its immutable definition.
 
     The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
     """

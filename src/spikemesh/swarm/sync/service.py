@@ -1,6 +1,9 @@
 """The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
 
-`codec.messages` describes the requests. `multipart` describes how a large blob is served in parts.
+A peer can introduce itself (`Hello`), sync records (`SyncMessage`), fetch the run's definition (`GetGenesis`), or
+submit a guest's update to a sealer (`Submission`). It can also download a *blob*, which is data that is named by its
+hash, such as a delta (`GetBlob`). For a large blob, it first asks for the hash of each 1 MiB part (`GetPartHashes`), so
+that it can take the parts from several peers and verify each one.
 """
 
 from __future__ import annotations
@@ -39,14 +42,14 @@ from spikemesh.swarm.transport import Handler, MemberCheck
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
 
-A `Hello` is the message with which a peer introduces itself. Nodes send it often, so a small sample is enough for them
-to discover each other. The sample is random, because a fixed list would make all nodes connect to the same few peers.
+Nodes send a `Hello` often, so a small sample is enough for them to discover each other. The sample is random, because
+a fixed list would make all nodes connect to the same few peers.
 """
 
 NUM_WELCOME_SEALERS = 4
 
 MAX_CACHED_PART_HASHES = 1 << 18
-"""The cached part lists cover 256 GiB of blobs, so that nobody can have the same blobs hashed again and again."""
+"""At 1 MiB per part, this covers 256 GiB of blobs. The cache keeps peers from having a blob hashed again and again."""
 
 MAX_NON_MEMBER_THREADS = 2
 """Non-members get only this many of the threads that also serve members and update the ledger."""
@@ -192,7 +195,7 @@ class Service:
             hashes.append(blake3(part).digest())
             whole.update(part)
         if whole.digest() != digest:  # A list of damaged parts would stay in the cache after the blob is repaired.
-            self._ledger.sums.read_blob(digest)  # This sets the file aside, so that `Repair` replaces it.
+            self._ledger.sums.read_blob(digest)  # A full read drops the damaged file, and `Repair` replaces it.
             raise BlobMissing
         return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
 
