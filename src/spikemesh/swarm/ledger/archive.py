@@ -1,12 +1,13 @@
-"""Decide which blobs a node keeps, and delete the others.
+"""Decide which blobs (files named by their hash) a node keeps, and delete the others.
 
 The deltas of the tail must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history.
 They let peers follow a new manifest without downloading chunks, and let the admin undo updates. If two sealers sign at
 once, they also let the updates of the losing manifest return to the tail.
 
-The archive may have a million deltas, so it is never listed in memory. It is a range of positions in the history.
-Each change examines only a few *candidates*, the blobs that it may have made unnecessary. A crash forgets the
-candidates, and `find_strays` finds the blobs that are left behind as a result.
+The archive may have a million deltas, so it is never listed in memory. It is a range of positions in the history, which
+is read from disk in *pages* of 256 records. The ledger calls `update` after each change. That examines only a few
+*candidates*, the blobs that the change may have made unnecessary. A crash forgets the candidates, and `find_strays`
+finds the blobs that are left behind as a result.
 """
 
 from __future__ import annotations
@@ -79,15 +80,15 @@ class Archive:
     def _find_complete_from(self, new: Manifest, new_start: int) -> int:
         """Return `complete_from` for a new manifest, by looking only for the deltas of updates that have changed."""
         with contextlib.suppress(BlobMissing, StoreCorrupt):
-            # If a newly sealed update lacks its delta, the older ones do not matter.
+            # The range must have no gap, so if a newly sealed update lacks its delta, the older ones do not matter.
             num_common = self._manifest.history.count_common(new.history)
             first_new = max(num_common, new_start)
             complete_from = self._walk_back(new, first_new, len(new.history))
             if complete_from > num_common:
                 return complete_from
 
-            # Otherwise, what was known about the common start of both histories still holds. But a return to a restore
-            # point may seal removed updates again, whose deltas this node has never had.
+            # Otherwise, what was known about the common start of both histories still holds. But the admin's return to
+            # a saved older model may seal removed updates again, whose deltas this node has never had.
             complete_from = min(self.complete_from, num_common)
             for entry in takewhile(lambda entry: entry.position < num_common, new.iter_differences(self._manifest)):
                 if entry.position >= complete_from and self._lacks_delta(entry):
@@ -103,6 +104,7 @@ class Archive:
         return start
 
     def _lacks_delta(self, entry: Entry) -> bool:
+        """Return whether an update's delta is missing. An update that the admin has removed needs none."""
         return entry.removal is None and not self._blobs.has(entry.record.body.delta_hash)
 
     def count_further_back(self, limit: int) -> None:
@@ -127,7 +129,7 @@ class Archive:
     def find_strays(self, required: Collection[bytes]) -> set[bytes]:
         """Return the stored blobs that are neither `required` nor in the archive.
 
-        It reads the pages instead of asking the index, so that a damaged index cannot cause a deletion.
+        It reads the pages instead of the history's lookup index, so that a damaged index cannot cause a deletion.
         """
         strays = set(self._blobs.hashes()).difference(required)
         try:
@@ -142,7 +144,7 @@ class Archive:
 
 def _find_start(manifest: Manifest, budget_bytes: int) -> int:
     """Return the lowest position from which the deltas of the history fit into `budget_bytes`."""
-    # The tallies have the total size of each page's deltas, so the pages that fit entirely need not be read.
+    # The manifest's running totals (tallies) have the size of each page's deltas, so pages that fit need not be read.
     sizes = manifest.tallies.page_delta_bytes
     for page_number in reversed(range(len(sizes))):
         if sizes[page_number] > budget_bytes:

@@ -1,7 +1,11 @@
-"""Compute the run's buffers from the blobs in a node's store, and store those of a new manifest.
+"""Compute the run's buffers from the files in a node's store, and store the buffers of a new manifest.
 
-Buffers are tensors that nodes average instead of adding up. To *fold* updates is to blend their values into the
-buffers, one update after another. See `crdt.buffers`.
+*Buffers* are tensors that are shared but not trained, such as BatchNorm statistics. Nodes average them instead of
+adding up changes. An update's delta may carry its worker's values, and to *fold* updates is to blend those values into
+the buffers, one update after another (`crdt.buffers` has the arithmetic).
+
+A manifest refers to one file (a *blob*) with the result for its history, the *sealed* buffers. The ledger gets the
+current buffers by folding the tail into those (`fold_tail`). A node that signs a manifest calls `compute_sealed`.
 """
 
 from __future__ import annotations
@@ -44,8 +48,8 @@ class StoredBuffers:
     def _load_if_stored(self, update: Update) -> Buffers:
         """Return the buffers of an update, or none if its delta is lost.
 
-        If that update is in the tail, this node's digest then differs from those of its peers, which makes it
-        recompute.
+        If that update is in the tail, the hash of this node's model then differs from its peers' hashes. The node
+        notices that when it syncs, and recomputes the model.
         """
         with contextlib.suppress(BlobMissing, StoreCorrupt, InvalidData):
             return self._load(update)
@@ -68,7 +72,7 @@ class StoredBuffers:
         return BufferFold.start(sealed).with_updates(records.unsealed.values(), self._load_if_stored)
 
     def store(self, buffers: Buffers) -> BlobRef | None:
-        """Store the blob for a manifest with these buffers, and return it."""
+        """Store these buffers as a blob, and return its hash and size. Return None if all have initial values."""
         if buffers.ref is not None:
             self._blobs.put_verified(buffers.ref.hash, buffers.encode())
         return buffers.ref
@@ -84,7 +88,8 @@ class StoredBuffers:
         old = current.records.manifest
         sealed = current.fold.sealed
 
-        # Find the buffers that a removed update has changed. A removed sealer could have forged any of them.
+        # Find the buffers that a removed update has changed. `a.iter_gained(b)` yields the updates that count in `a`
+        # and not in `b`. A removed sealer could have forged any buffer.
         if manifest.body.reset.num_removed_sealers > old.body.reset.num_removed_sealers:
             tainted = {spec.name for spec in self._specs}
         else:

@@ -1,8 +1,9 @@
 """Keep accumulators on disk, so that a node's memory does not grow with the model.
 
-An `Accumulator` is a tuple of immutable chunks, each of which produces its values on demand. The chunks of a sealed
-accumulator are durable blobs. All other sums can be recomputed, so their chunks live in a `ChunkPool`, which is fast
-but does not survive the process. See docs/design/store.md.
+An `Accumulator` is a sum of updates, with one int64 per parameter. It is a tuple of immutable *chunks* of 65,536
+values, each of which produces its values on demand. The sum that a manifest lists is *sealed*, and its chunks are
+durable files (*blobs*). All other sums can be recomputed, so their chunks live in the ledger's `ChunkPool`, which is
+fast but does not survive the process. `WeightsView` reads an accumulator as weights. See docs/design/store.md.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ MAX_RESIDENT_CHUNKS = 256
 """A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
 
 REGION_BYTES = math.ceil(MAX_CHUNK_BYTES / 4096) * 4096
+"""Room for the largest encoded chunk, rounded up to whole 4 KiB disk blocks."""
 MAX_POOL_BYTES = 1 << 42
+"""The temporary file may grow to 4 TiB, but only the regions that were written take disk space."""
 
 CACHED_TILES = 4
 
@@ -39,8 +42,8 @@ class ChunkPool:
     """Holds chunks in memory up to a limit, and the rest compressed in fixed-size regions of one temporary file.
 
     A region is reused once its chunk has been garbage collected, so every accumulator stays valid for as long as a
-    thread refers to it. The pool is thread-safe. It takes no lock, because a finalizer can run at any point in any
-    thread.
+    thread refers to it. The pool is thread-safe without a lock. A lock could deadlock, because the finalizer that frees
+    a region can run at any point in any thread, even in one that holds the lock.
 
     Args:
         folder: A folder on the disk to use. None stands for the system's folder for temporary files.
@@ -77,7 +80,10 @@ class ChunkPool:
     def open_sealed(
         self, num_coordinates: int, chunks: Sequence[BlobRef], read_blob: Callable[[bytes], Blob]
     ) -> Accumulator:
-        """Return a sealed accumulator without reading it. Sums that are derived from it are kept in this pool."""
+        """Return a sealed accumulator without reading it. Sums that are derived from it are kept in this pool.
+
+        `chunks` has each chunk's hash and encoded size, in order. A size of 0 stands for a chunk of zeros.
+        """
         sizes = compute_chunk_sizes(num_coordinates).tolist()
         opened = (
             _SealedChunk(partial(read_blob, ref.hash), size) if ref.num_bytes else get_zero_chunk(size)
@@ -93,6 +99,8 @@ class ChunkPool:
 
 @dataclass(frozen=True, eq=False)
 class _SpilledChunk:
+    """A chunk in the pool's file. `encoded` describes its bytes there, and `size` and `digest` its values."""
+
     file: Scratch
     offset: int
     encoded: BlobRef

@@ -1,4 +1,14 @@
-"""The part of a ledger that its database holds. Both the node and readers in other processes load it from here."""
+"""Decode what a node's database holds of its *ledger*, its copy of the run. Other processes read it this way too.
+
+The database has the admin's decisions (the *roster*), the current manifest and the records of the tail. The manifest's
+history is not there: it lies in separate files of 256 records (*pages*), which a `PageIndex` reads. Two more values
+save a starting node from reading them all:
+
+- The *tallies* are running totals of the history, such as the number of updates of each worker.
+- The *sum check* says which sums the node could not verify, or has found to be wrong.
+
+A lost database is rebuilt from signed copies among the node's other files (*blobs*), but without these two values.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +32,7 @@ SUM_CHECK_KEY = "sum check"
 
 
 class SavedLedger(NamedTuple):
-    """The encoded state of a ledger. A database that was rebuilt from the blobs has no `tallies` or `sum_check`."""
+    """The encoded values in the database. One that is absent is empty. `tail` has each record's signed bytes."""
 
     roster: bytes
     manifest: bytes
@@ -48,13 +58,16 @@ class SavedLedger(NamedTuple):
         return dataclasses.replace(manifest, known_tallies=msgspec.msgpack.decode(self.tallies, type=Tallies))
 
     def decode_records(self, genesis: Genesis, run_id: bytes, manifest: Manifest) -> RecordSet:
-        """Return the record set. Its tail is not checked against the history, because both were saved together."""
+        """Combine the roster, `manifest` and the tail. They were saved together, so the tail is not checked again."""
         records = (decode_stored_record(wire, run_id=run_id) for wire in self.tail)
         roster = decode_stored_roster(self.roster, genesis, run_id)
         return RecordSet(roster, manifest, {record.id: record for record in records})
 
     def recover_records(self, genesis: Genesis, run_id: bytes, index: PageIndex) -> RecordSet:
-        """Return the record set for a node that starts. If a page is lost, its manifest has an empty history."""
+        """Like `decode_records`, but for a starting node, which must survive the loss of files.
+
+        If a page is lost, the result's manifest has an empty history, until the node has downloaded the page again.
+        """
         try:
             manifest = self.decode_manifest(genesis, run_id, index)
             # A rebuilt database has no tallies. Computing them reads all pages, which fails here if one is lost.

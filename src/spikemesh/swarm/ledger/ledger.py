@@ -1,11 +1,13 @@
 """The ledger: a node's copy of the run's shared state, both in memory and on disk.
 
 In memory, the state is a `Replica`: the admin's decisions (the *roster*), the current manifest, the updates that it has
-not sealed yet (the *tail*), and the sum of all updates that count. See docs/design/membership.md.
+not sealed yet (the *tail*), and the sum of all updates that count. The first three form a `RecordSet`. See
+docs/design/membership.md.
 
-On disk, a database holds the roster, the current manifest and the records of the tail. Everything large is a *blob*, a
-file that is named by its hash: the pages of the history, the chunks of the sealed accumulator, the sealed buffers, and
-the deltas. The sum of the sealed accumulator and the tail is not stored, and is computed again at startup.
+On disk, a database holds the record set. Everything large is a *blob*, a file that is named by its hash: the deltas,
+and the manifest's history (in *pages*), its sum (in *chunks*) and its *buffers* (tensors that are averaged instead of
+summed). The sum that includes the tail is not stored, and is computed again at startup. As far as the disk budget
+allows, the newest sealed deltas are kept too, as the *archive* with which the admin can undo updates.
 
 Every change takes the same four steps, so that a crash leaves either the old state or the new one:
 
@@ -94,8 +96,13 @@ class Ledger:
         budget_bytes: Total size of the deltas to keep.
 
     Attributes:
-        submission: This guest's update that awaits a verdict. Its delta is stored, although it is not in the replica.
-        before_change: Called just before decisions or a manifest take effect, with the old replica and the review.
+        submission: On a guest (a worker without an invite), its update that a sealer has yet to test. The delta is
+            stored, although the update is not in the replica.
+        before_change: Called just before decisions or a manifest take effect, with the old replica and the result of
+            checking the new sum. The node uses it to save the old model as a *restore point*, to which the admin can
+            return.
+        sum_check: Which of the signed sums this node could not verify, or has found to be wrong.
+        staging: Protects the blobs of a manifest that is still being downloaded from deletion.
         lost_at_start: The blobs that were missing or damaged at startup, including those that have been replaced since.
 
     Raises:
@@ -134,7 +141,8 @@ class Ledger:
 
         Its tail includes the records whose deltas are lost, and its history is empty if a page is lost.
         """
-        # A rebuilt database has no totals. Computing them has read the whole history, so save them for the next start.
+        # A rebuilt database lacks the history's running totals (tallies). Computing them has read the whole history, so
+        # save them for the next start.
         if not saved.tallies and self.stored_records.manifest.history:
             store.set_value(TALLIES_KEY, encode_tallies(self.stored_records.manifest))
         self.sum_check = saved.decode_sum_check(self.stored_records.manifest)
@@ -271,7 +279,8 @@ class Ledger:
     def can_adopt(self, signed: SignedManifest) -> bool:
         """Return whether a manifest would replace the replica.
 
-        It must outrank the stored manifest, except that a damaged ledger repairs itself by adopting that one again.
+        It must outrank the stored manifest, and not be *void*, which means signed by a sealer after its removal. The
+        exception is that a damaged ledger repairs itself by adopting the stored manifest again.
         """
         if self.is_damaged and signed.id == self.stored_records.manifest.signed.id:
             return True
@@ -299,7 +308,7 @@ class Ledger:
         """Switch to a valid `manifest` whose chunks are stored. Return False unless `can_adopt` allows it.
 
         Args:
-            decisions: Decisions that take effect together with it, such as the one that holds its history reset.
+            decisions: Decisions that take effect together with it, such as the ban that removes some of its updates.
 
         Raises:
             BlobMissing: A chunk is not stored. Nothing is changed.
@@ -360,8 +369,8 @@ class Ledger:
 
     def _save(self, records: RecordSet, totals: Mapping[str, bytes]) -> None:
         """Write a record set to the database, together with the further values in `totals`."""
-        # The copies come first, so that the database never holds anything that could not be rebuilt. A damaged ledger
-        # writes them all, because it may have lost some.
+        # The copies in blobs come first, so that the database never holds anything that could not be rebuilt. A damaged
+        # ledger writes them all, because it may have lost some.
         known = list_copies(self.stored_records)
         for digest, data in list_copies(records).items():
             if digest not in known or self.is_damaged:

@@ -1,7 +1,11 @@
-"""Protect the blobs of a manifest that a node is still downloading from its garbage collection.
+"""Keep a node's garbage collection from deleting the files of a manifest that the node is still downloading.
 
-The ledger deletes every blob that its current state does not need. Downloading a large model takes long, and without
-this protection each update that arrives in the meantime would delete what has been downloaded so far.
+A manifest refers by hash to files (*blobs*): the *pages* that hold its history, and the *chunks* of its sum. `CatchUp`
+fetches the pages first, and then the chunks, or the deltas from which it can compute them.
+
+The ledger deletes every blob that its current state does not need. Downloading a large model takes long, and each
+update that arrives in the meantime would delete what has been downloaded so far. The ledger therefore also keeps
+whatever `Staging.list_blobs` yields.
 """
 
 from __future__ import annotations
@@ -25,8 +29,8 @@ class Staging:
     Attributes:
         manifest: The *staged* manifest, whose chunks are being downloaded. It is saved in the database, so that the
             download resumes after a restart.
-        incoming: The manifest that is about to be staged. Both are protected while the node downloads the pages of
-            this one, and reuses the chunks of `manifest` for it.
+        incoming: The manifest that is about to be staged. The blobs of both are protected, because the node first
+            downloads the pages of `incoming`, and then computes its chunks from those of `manifest` if it can.
     """
 
     def __init__(self, store: NodeStorage, genesis: Genesis, run_id: bytes, index: PageIndex) -> None:
@@ -46,12 +50,12 @@ class Staging:
         self.manifest = manifest
 
     def add_delta(self, update: Update, blob: Blob) -> None:
-        """Store a validated delta, which will join the archive when its manifest is adopted."""
+        """Store a validated delta, which becomes one of the node's sealed deltas when its manifest is adopted."""
         self._store.blobs.put_verified(update.delta_hash, blob)
         self._delta_sizes[update.delta_hash] = update.delta_bytes
 
     def find_stored_deltas(self, current: Manifest) -> None:
-        """After a restart, keep the deltas that were downloaded before it."""
+        """After a restart, protect the stored deltas that the staged manifest seals and the `current` one does not."""
         if self.manifest is None:
             return
         with contextlib.suppress(BlobMissing, StoreCorrupt):
@@ -60,7 +64,7 @@ class Staging:
                     self._delta_sizes[record.body.delta_hash] = record.body.delta_bytes
 
     def drop_up_to(self, rank: Rank) -> None:
-        """Give up the manifests that do not outrank `rank`."""
+        """Give up the manifests that could not replace one of this `rank`, because they rank no higher."""
         if self.incoming is not None and self.incoming.rank <= rank:
             self.incoming = None
         if self.manifest is not None and self.manifest.rank <= rank:

@@ -1,7 +1,14 @@
-"""Check the sum of each new manifest, and decide whether the change is one that this node could not undo.
+"""Check the sum of each new manifest, and decide whether the node must keep its old model.
 
-A node adopts even a wrong sum, because refusing would split it from newcomers for good. It first pins its old model as
-a restore point, and remembers the signer. See docs/design/restore-points.md.
+A sealer could sign a sum that is not the sum of the manifest's updates. Before decisions or a manifest take effect, the
+ledger therefore calls `review_change`, which recomputes the new sum from the old one and the node's own deltas.
+
+A node adopts even a wrong sum, because newcomers cannot check it, and refusing would split the node from them for good.
+Instead, it remembers the signer and *pins* its old model: it saves that model as a *restore point*, to which the admin
+can return the run. It also does so before any other change that it could not undo (`Review.needs_pin`).
+
+A `RecordSet` holds the decisions, the manifest and the tail, and a `Replica` adds their sum. An update is *visible* if
+it counts. See docs/design/restore-points.md.
 """
 
 from __future__ import annotations
@@ -18,7 +25,7 @@ from spikemesh.swarm.crdt import Accumulator, Rank, RecordSet, Replica, iter_ter
 from spikemesh.swarm.crdt.replica import DeltaLoader
 
 MAX_IN_FLIGHT_SHARE = 0.01
-"""A ban or a rollback also drops the updates that were still on their way. So few of them are not worth the pin."""
+"""The share of the visible updates that may vanish from the tail without a pin. Any ban or rollback can drop a few."""
 
 
 class WrongSum(msgspec.Struct, frozen=True):
@@ -32,7 +39,7 @@ class WrongSum(msgspec.Struct, frozen=True):
 
 
 class SumCheck(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows about the sealed accumulator.
+    """What a node knows about whether the manifest's sum is right. It is saved across restarts.
 
     Attributes:
         wrong: The first wrong sum since the admin last returned to a restore point.
@@ -67,7 +74,10 @@ class Review(NamedTuple):
 def review_change(
     old: Replica, new: Replica, check: SumCheck, has_blob: Callable[[bytes], bool], load_delta: DeltaLoader
 ) -> Review:
-    """Compare the model of `new` with what the deltas of this node make of that of `old`."""
+    """Check that the sum of `new` is the sum of `old`, plus the added deltas and minus the removed ones.
+
+    `check` is what the node knew before the change. `has_blob` says whether the delta with a given hash is stored.
+    """
     manifest = new.records.manifest
     expected = _recompute(old, new.records, has_blob, load_delta)
     is_different = expected is not None and expected != new.accumulator
@@ -101,6 +111,8 @@ def _recompute(
 
 def _is_restored(old: RecordSet, new: RecordSet) -> bool:
     """Return whether the admin has returned to a restore point between the two sets."""
+    # Each manifest builds on a *reset*, a decision that removes updates or a sealer, and each reset on an earlier one.
+    # Walk back along that lineage from the new manifest, until it joins the lineage of the old one.
     roster = new.roster
     known = set(roster.iter_lineage(old.manifest.body.reset))
     added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.reset))
@@ -109,18 +121,19 @@ def _is_restored(old: RecordSet, new: RecordSet) -> bool:
 
 def _discards_updates(old: RecordSet, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:
     """Return whether updates leave the model that this node could not add again, or most updates have left it."""
-    # Removed updates count here too, so that many small removals add up. Their deltas will soon leave the archive.
+    # `len(new)` includes the updates that were removed earlier, so that many small removals add up. The node will soon
+    # delete their deltas.
     has_lost_most = 2 * new.num_visible < max(old.num_visible, len(new))
     num_irreversible = 0
-    for record in old.iter_gained(new):
+    for record in old.iter_gained(new):  # These are visible in `old`, but not in `new`.
         if has_lost_most:
             return True
-        # The archive keeps a delta only while an update in the record set has it.
+        # The node keeps a delta only while an update in the record set has it.
         delta_hash = record.body.delta_hash
         is_listed = record.id in new or new.find_by_delta(delta_hash) is not None
         if is_listed and has_blob(delta_hash):
             continue
-        if record.id not in old.unsealed:
+        if record.id not in old.unsealed:  # A sealed update is lost. Only losses from the tail are tolerated.
             return True
         num_irreversible += 1
     return num_irreversible > MAX_IN_FLIGHT_SHARE * old.num_visible

@@ -1,7 +1,15 @@
-"""List the blobs that a ledger depends on, and rebuild them or a lost database.
+"""List the files that a node's *ledger* (its copy of the run) depends on, and rebuild them or a lost database.
 
-The ledger also stores its decisions, its manifest and each record of its tail as a blob. They are signed, so they can
-be told from all other blobs without trusting anything else on the disk. See docs/design/store.md.
+The database holds the admin's decisions (the *roster*), the manifest and the records of the tail. Everything large is a
+*blob*, a file that is named by its hash: the deltas, and the manifest's history (in *pages*), its sum (in *chunks*) and
+its *buffers* (tensors that are averaged instead of summed). The ledger also stores a *copy* of the database's content
+as blobs, so either side can be rebuilt:
+
+- `rebuild_blobs` writes lost blobs again from what the node has in memory.
+- `rebuild_database` finds the copies among the blobs. They are signed, so they can be told from all other blobs without
+  trusting anything else on the disk.
+
+See docs/design/store.md.
 """
 
 from __future__ import annotations
@@ -93,7 +101,7 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
     records = list[Record]()
     has_sealed_state = False
 
-    # Sort the blobs by what they decode as. A larger one than this can be neither a manifest nor a roster.
+    # Sort the blobs by what they decode as. A blob above `max_bytes` can be neither a manifest nor a roster.
     max_bytes = max(MAX_MANIFEST_BYTES, 2 * MAX_ROSTER_BYTES)
     for digest in store.blobs.hashes():
         if digest == genesis.init_hash or store.blobs.size(digest) > max_bytes:
@@ -112,8 +120,8 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
             case None:  # An unsigned blob that is no delta is a page, a chunk or the buffers of some manifest.
                 has_sealed_state |= not _is_delta(blob, genesis)
 
-    # Choose the manifest that a node with this roster would have ended with. If only manifests of a removed sealer are
-    # left, take one of those, because it keeps the model until a valid manifest arrives.
+    # Choose the manifest that a node with this roster would have ended with. If all that are left are *void*
+    # (signed by a sealer after its removal), take one anyway, because it keeps the model until a valid one arrives.
     signers = {roster.admin, *roster.named_sealers}
     usable = (signed for signed in manifests if signed.body.reset in roster.resets and signed.body.signer in signers)
     newest = max(usable, key=lambda signed: (not roster.is_void(signed.body), signed.rank), default=None)
@@ -124,7 +132,7 @@ def rebuild_database(store: NodeStorage, genesis: Genesis, run_id: bytes) -> Non
             hint="Restore the folder from a backup, or use a new folder with `spikemesh join TICKET --folder FOLDER`.",
         )
 
-    records.sort(key=lambda record: record.body.clock)
+    records.sort(key=lambda record: record.body.clock)  # The order of arrival is lost, so use the Lamport clock.
     values = {RUN_KEY: run_id, ROSTER_KEY: encode_roster(roster), MANIFEST_KEY: b"" if newest is None else newest.wire}
     store.replace_records((record.wire for record in records), values)
 

@@ -1,4 +1,7 @@
-"""The storage interface of a node. `spikemesh.swarm.store.Store` implements it on disk, and the simulator in memory."""
+"""What a node's ledger (its copy of the run) needs from storage.
+
+`spikemesh.swarm.store.Store` implements these protocols on disk, and the simulator implements them in memory.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +23,34 @@ RUN_KEY = "run"
 
 
 class BlobStorage(Protocol):
-    """Byte strings (blobs), stored by hash. See `spikemesh.swarm.store.BlobStore` for the methods."""
+    """Byte strings (*blobs*), such as deltas, each stored under its BLAKE3 hash (`digest`).
+
+    `get`, `size` and `read_range` raise `BlobMissing` for a blob that is not stored. Only `get` verifies what it reads.
+    """
 
     @property
     def total_bytes(self) -> int: ...
-    def put_verified(self, digest: bytes, data: Blob) -> None: ...
-    def get(self, digest: bytes) -> Blob: ...
+    def put_verified(self, digest: bytes, data: Blob) -> None:
+        """Store `data` durably. Raise `ValueError` if its hash is not `digest`."""
+
+    def get(self, digest: bytes) -> Blob:
+        """Return a blob. If it does not match its hash, set it aside and raise `StoreCorrupt`."""
+
     def has(self, digest: bytes) -> bool: ...
     def size(self, digest: bytes) -> int: ...
-    def read_range(self, digest: bytes, offset: int, length: int) -> bytes: ...
+    def read_range(self, digest: bytes, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes from `offset` on."""
+
     def hashes(self) -> Iterator[bytes]: ...
-    def delete(self, digest: bytes) -> None: ...
-    def set_aside(self, digest: bytes) -> None: ...
+    def delete(self, digest: bytes) -> None:
+        """Delete a blob, if it is stored."""
+
+    def set_aside(self, digest: bytes) -> None:
+        """Remove a blob from the store, but keep its file where the user can still find it."""
 
 
 class NodeStorage(Protocol):
-    """A node's blobs, its signed records of updates, and its key-value pairs.
-
-    Every write is durable when the call returns. `pieces` holds the finished parts of a large download, such as the
-    initial weights, so that the download can resume. See `spikemesh.swarm.store.Store` for the methods.
-    """
+    """A node's blobs, the signed records of its tail, and its key-value pairs. A write is durable when it returns."""
 
     @property
     def folder(self) -> Path | None:
@@ -48,11 +59,20 @@ class NodeStorage(Protocol):
     @property
     def blobs(self) -> BlobStorage: ...
     @property
-    def pieces(self) -> BlobStorage: ...
+    def pieces(self) -> BlobStorage:
+        """The finished parts of a large download, such as the initial weights, so that the download can resume."""
+
     @property
-    def history_keys(self) -> KeyTable: ...
+    def history_keys(self) -> KeyTable:
+        """The index with which a record is found in the history, without reading all of it."""
+
     def get_value(self, key: str) -> bytes | None: ...
     def set_value(self, key: str, value: bytes) -> None: ...
-    def add_records(self, records: Iterable[bytes]) -> None: ...
-    def replace_records(self, records: Iterable[bytes], values: Mapping[str, bytes]) -> None: ...
-    def records(self) -> list[bytes]: ...
+    def add_records(self, records: Iterable[bytes]) -> None:
+        """Append encoded records in one transaction, skipping those that are stored already."""
+
+    def replace_records(self, records: Iterable[bytes], values: Mapping[str, bytes]) -> None:
+        """Replace all records and set the keys in `values`, in one transaction."""
+
+    def records(self) -> list[bytes]:
+        """Return the encoded records, in the order in which they were added."""

@@ -1,4 +1,14 @@
-"""Compute sums from the deltas and chunks in a node's store, and store the chunks of new ones."""
+"""Compute sums of updates from the files in a node's store, and store new sums.
+
+A sum is an `Accumulator`, with one integer per parameter. The sum of a manifest's history is *sealed*, and is stored in
+*chunks* of 65,536 values. Like a delta, each chunk is a *blob*, a file that is named by its hash. A chunk of zeros is
+encoded in 0 bytes, and is not stored. The sums are used in three ways:
+
+- The ledger builds its `Replica`, the state in memory, whose sum is the sealed one plus the tail (`build_replica`,
+  `extend_replica`).
+- A node that signs a manifest computes that manifest's sum (`store_sealed_sum`).
+- A node that adopts a manifest derives its chunks from those of an older one (`open_partial`, `store_chunks`).
+"""
 
 from __future__ import annotations
 
@@ -45,6 +55,7 @@ class StoredSums:
         if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         delta = self._read_delta(blob)
+        # A delta may also carry *buffers*, such as BatchNorm statistics. A sealer's test of a guest would miss them.
         if delta.buffers and update.guest is not None:
             raise InvalidData("a guest's update must not carry buffers")
         decode_buffers(delta.buffers, self._buffer_specs)
@@ -90,6 +101,7 @@ class StoredSums:
         target = RecordSet(roster, manifest)
 
         def store_sum(start: Accumulator, summed: RecordSet) -> tuple[BlobRef, ...]:
+            """`start` is the sum of `summed`. Add what only `target` has, and subtract what only `summed` has."""
             terms = ((self.load_delta(update), weight) for update, weight in iter_terms(summed, target))
             return self.store_chunks(start.accumulate(terms))
 
