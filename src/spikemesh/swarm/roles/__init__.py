@@ -3,12 +3,15 @@
 Modules:
     admin: A node with the admin key signs decisions.
     sealer: A sealer signs manifests.
-    guest_validator: In a public run, a sealer also validates the updates of guests.
-    member_rounds: Finds the round number that such an update gets.
+    guest_validator: In a public run, a sealer also tests the updates of *guests*, the workers without an invite.
+    member_rounds: Estimates how many rounds the run has completed.
 """
 
 from typing import Literal
 
 Role = Literal["sealer", "member", "guest", "follower", "invited", "revoked", "banned"]
-"""A node's role. "invited" means that its roster does not list its invite yet, and "revoked" that the admin has
-revoked the invite."""
+"""A node's role.
+
+A "follower" has no invite in a private run, and only receives the model. An "invited" node has an invite, but has not
+received the admin's decision that lists it yet. "revoked" means that the admin has revoked the node's invite.
+"""

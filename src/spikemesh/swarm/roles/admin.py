@@ -1,6 +1,11 @@
-"""The admin's side of a node: sign a decision for each command. See docs/design/membership.md.
+"""The admin's side of a node: sign a decision for each command, such as an invite, a ban or a rollback.
 
-Any node that has the admin key can do this, whether or not it is a sealer. It never does so on its own initiative.
+Any node that has the admin key can do this, whether or not it is a sealer. It never does so on its own initiative. The
+pure functions in `crdt.moderation` work out a *draft* of the decision, and this module signs and stores it.
+
+A decision that removes updates or a sealer contains a *history reset*, from which all later manifests must continue.
+The admin then also signs the first such manifest. Its sum comes from subtracting the removed deltas, or from a *restore
+point*, which is an older model that the node has saved. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ from spikemesh.swarm.sync.backend import NodeContext
 
 
 class Change(NamedTuple):
-    """The record sets just before and just after a decision."""
+    """The node's decisions, manifest and tail, just before and just after a decision."""
 
     before: RecordSet
     after: RecordSet
@@ -39,7 +44,7 @@ class Admin:
         Args:
             action: What to do. It may be None only together with `earlier`.
             earlier: The content of a restore point to return to.
-            force: Whether to sign a history reset although this node knows of a higher one that it has not adopted.
+            force: Whether to sign a history reset although this node has not caught up with a newer one yet.
 
         Raises:
             ModerationError: The action is invalid, needs deltas that this node has deleted, or would build on a wrong
@@ -74,7 +79,7 @@ class Admin:
 
 
 def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | None) -> Draft:
-    """Return what `Admin.apply` would sign."""
+    """Return the unsigned decision that `Admin.apply` would sign, and the records as they would be after it."""
     if earlier is not None:
         return decide_restore(records, earlier, action)
     if action is None:
@@ -83,7 +88,11 @@ def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | N
 
 
 def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:
-    """Raise `ModerationError` if a history reset would build on a wrong sum or, without `force`, on outdated state."""
+    """Raise `ModerationError` if a history reset would build on a wrong sum or, without `force`, on outdated state.
+
+    `sum_check.wrong` names the first manifest whose sum this node found not to match its deltas. Later sums inherit the
+    error, so the only reset allowed then is a return to a restore point (`earlier`) from before that manifest.
+    """
     wrong = sum_check.wrong
     if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
         raise ModerationError(

@@ -1,7 +1,14 @@
-"""Validate the updates that guests submit to a sealer in a public run.
+"""Test the updates that *guests*, the workers without an invite in a public run, submit to a sealer.
 
-The node measures the held-out loss with and without a guest's weighted delta. It publishes an accepted delta as its own
-update, which credits the guest. See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
+A sync backend passes each submission to `submit`, and the guest asks again until the *verdict* is no longer "pending".
+The sealer measures the held-out loss with and without the guest's weighted delta. It accepts a delta that does not
+raise the loss, or does so only slightly (`find_refusal_reason`). It publishes that delta as its own update, which
+credits the guest.
+
+An update's weight depends on the number of active workers, and anyone can make up guest keys. So that many guests
+cannot dilute the members' updates, all guests together count as only a few *virtual workers*, which they share.
+
+See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
 """
 
 from __future__ import annotations
@@ -56,7 +63,7 @@ class Validation:
 
     Attributes:
         evaluate: Returns the held-out loss of a flat float32 parameter vector, in nats. It runs in a background thread.
-        compute_weight: Returns the weight of a member's update, given the number of active workers.
+        compute_weight: Returns the weight of a member's update in units of 1/4096, given the number of active workers.
     """
 
     evaluate: Callable[[npt.NDArray[np.float32]], float]
@@ -201,7 +208,7 @@ class GuestValidator:
         return Verdict(state="accepted")
 
     def _measure(self, body: Update, delta: PackedDelta) -> Update:
-        """Return the update that this node would publish for a submission. It is not known to be acceptable yet."""
+        """Return the update that this node would publish for a submission, with its measured `loss_change`."""
         ledger = self._ledger
         replica = ledger.replica
         records = replica.records
@@ -258,7 +265,8 @@ def find_refusal_reason(records: RecordSet, update: Update) -> str:
     # A guest may raise the loss only as far as it has lowered it before, so making up new keys gains nothing.
     own_total = _total_guest_changes(records).get(update.worker, 0.0)
 
-    # All guests together have a small allowance. The sum never goes below 0, so that old gains do not pay for new harm.
+    # All guests of this sealer share a small allowance. `recent_rise` is the net rise since the lowest recent loss: it
+    # never goes below 0, so that old gains do not pay for new harm.
     recent_rise = 0.0
     for body in _list_recent(records):
         if body.guest is not None and body.signer == update.signer:
@@ -289,7 +297,8 @@ def _find_helpful_guests(records: RecordSet) -> set[bytes]:
 
 
 def _total_guest_changes(records: RecordSet) -> dict[bytes, float]:
-    """Return how much the visible updates of each guest have changed the loss, in nats."""
+    """Return by how many nats each guest's updates have changed the loss, by its key."""
+    # The manifest has running totals (tallies) for the history, so only the tail must be added up.
     totals = {key: tally.guest_loss_change for key, tally in records.manifest.tallies.workers.items()}
     for record in records.unsealed.values():
         body = record.body
@@ -299,7 +308,7 @@ def _total_guest_changes(records: RecordSet) -> dict[bytes, float]:
 
 
 def _list_recent(records: RecordSet) -> list[Update]:
-    """Return the newest visible updates, in log order."""
+    """Return the newest updates that count, oldest first."""
     newest_first = [record.body for record in records.iter_newest(RECENT_UPDATES)]
     return newest_first[::-1]
 

@@ -1,4 +1,8 @@
-"""Summarize the round numbers in the members' updates. A sealer needs one for each guest's update that it signs."""
+"""Estimate how many rounds of training a run has completed, from the round numbers in the members' updates.
+
+Workers count their own rounds, so the run has no shared counter. A worker uses the estimate to continue where the
+others are. A sealer uses it as the round number of each update that it signs for a guest (a worker without an invite).
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,10 @@ from spikemesh.swarm.crdt import RecordSet
 def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[bytes], ignored: bytes = b"") -> int:
     """Estimate how many rounds the run has completed, as the median of the members' latest round numbers.
 
-    The member `ignored` does not count. Neither does one with a single visible update, so that a key that was used
-    once has no say. If any of the remaining members are reachable peers (their ids are in `reachable_ids`), only these
-    count, because members that have left would hold the estimate back forever.
+    The member whose key is `ignored` does not count, which lets a worker leave itself out. Neither does a member with
+    a single update in the model, so that a key that was used once has no say. If any of the remaining members are
+    reachable peers (their keys are in `reachable_ids`), only these count, because members that have left would hold
+    the estimate back forever.
     """
     rounds = {}
     for key, count in records.counts.items():

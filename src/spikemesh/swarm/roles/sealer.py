@@ -1,7 +1,10 @@
 """Seal the tail before it fills anyone's disk, if the admin has named this node as a sealer.
 
-Sealers do not coordinate. They take turns by waiting for different times, and if two seal at once anyway, the higher
-manifest wins. See docs/design/membership.md.
+To *seal* is to sign a manifest that moves the tail into the history, and lists the hashes of the new sum, one per
+*chunk* of it. Nodes must keep every delta of the tail, but may delete sealed ones.
+
+Sealers do not coordinate. They take turns by waiting for different times. If two seal at once anyway, all nodes pick
+the same winner, and the updates that only the loser has sealed return to the tail. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -78,8 +81,8 @@ class Sealer:
     async def run(self) -> None:
         """Seal the tail whenever it has grown large and no other sealer has done so in time. Run until canceled."""
         context = self._context
-        # A node that was offline or restored from a backup must first learn of newer manifests, or it would seal a
-        # rival.
+        # A node that was offline or restored from a backup must first learn of newer manifests, or it would sign a
+        # manifest that competes with them.
         await context.has_started.wait()
         while True:
             await context.admission.wait_for(self._is_due)
@@ -131,7 +134,7 @@ def compute_turn_s(ledger: Ledger) -> float:
 
 
 def _has_void_manifest(records: RecordSet) -> bool:
-    """Return whether the signer of the current manifest turned out to be a removed sealer.
+    """Return whether the current manifest turned out to be *void*: its sealer signed it after being removed.
 
     No newcomer would adopt such a manifest, so a sealer must replace it even if the tail is empty.
     """
@@ -141,17 +144,18 @@ def _has_void_manifest(records: RecordSet) -> bool:
 def sign_draft(
     ledger: Ledger, draft: Manifest, chunks: tuple[BlobRef, ...], key: Identity, restored: Buffers | None = None
 ) -> Manifest:
-    """Store the buffers of a manifest's draft, and sign it together with them and the chunks of its sum.
+    """Complete an unsigned manifest with its sum and its *buffers* (averaged tensors), and sign it.
 
     Args:
-        restored: The buffers of the restore point that the draft returns to, if any.
+        chunks: The hashes and sizes of the stored chunks of the sum.
+        restored: The buffers of the saved older model that the draft returns to. If None, they are computed.
     """
     body = replace(draft.body, chunks=chunks, buffers=ledger.seal_buffers(draft, restored))
     return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
 
 
 def refuse_if_damaged(ledger: Ledger) -> None:
-    """Raise `ModerationError` if the ledger is damaged. A manifest from its empty replica would erase the run."""
+    """Raise `ModerationError` if the node could not load its model. Sealing its empty state would erase the run."""
     if ledger.is_damaged:
         error = make_damage_error(ledger)
         raise ModerationError(error.problem, hint=error.hint)
