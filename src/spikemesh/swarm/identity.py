@@ -1,6 +1,7 @@
 """Ed25519 key pairs: a node's identity, a run's admin key, and invites.
 
-A node's public key identifies it both on the network and as the signer of the updates that it signs.
+A node's public key identifies it both on the network and as the signer of its updates. An invite is a key pair
+too: whoever holds its secret signs their own public key with it, to prove that they are a member.
 """
 
 from __future__ import annotations
@@ -77,5 +78,5 @@ class Identity:
         return identity
 
     def derive_invite(self, name: str) -> Identity:
-        """Return the invite with this name of the run whose admin key this is. The admin thus stores no invites."""
+        """Derive the invite called `name` from this admin key, with a keyed hash. The admin thus stores no invites."""
         return Identity(blake3(b"spikemesh/4 invite\0" + name.encode(), key=self.secret).digest())

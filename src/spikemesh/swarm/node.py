@@ -1,15 +1,19 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node only replicates updates, and its caller computes them. The ledger, transport, clock and random generator are
-passed in, so the same code runs in the simulator. A node consists of these parts:
+A node only replicates updates, and its caller computes them. The *ledger* (the node's copy of the run), the
+transport, the clock and the random generator are passed in, so the same code runs in the simulator. A node consists of
+these parts:
 
-- Sync backends exchange data with buckets and, by gossip, with random peers.
+- Sync backends exchange data with *buckets* (shared storage) and, by gossip, with random peers.
 - `Admission` validates incoming records and writes them to the ledger.
 - `CatchUp` adopts newer manifests.
-- `Repair` replaces damaged blobs.
+- `Repair` replaces damaged files.
 - `Service` answers requests from peers.
-- On a sealer, `Sealer` signs manifests, and `GuestValidator` validates the updates of guests.
+- On a sealer, `Sealer` signs manifests, and `GuestValidator` tests the updates of *guests*, who have no invite.
 - With the admin key, `Admin` signs decisions.
+
+Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
+*greet* peers: two nodes swap their addresses, whether they still train, and their *proofs* (keys signed with invites).
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ GREET_GRACE_S = 0.5
 """At startup, how long to wait for the remaining contacts after a member has responded."""
 
 PATIENT_GRACE_S = 5.0
-"""That wait before an admin's command, which needs the newest state, if a sealer or a relayed contact is silent."""
+"""Replaces `GREET_GRACE_S` before an admin's command, while a sealer or a contact behind a relay has not responded."""
 
 EXCHANGE_TIMEOUT_S = 30.0
 """Longest time that a starting node exchanges records with its contacts. Gossip delivers any remaining records."""
@@ -171,7 +175,7 @@ class Node:
 
     @property
     def can_replace_key(self) -> bool:
-        """Whether this node could keep its role with a new key."""
+        """Whether this node could keep its role with a new key. A sealer needs the admin key, others an invite."""
         if self.context.is_sealer:
             return self.admin is not None
         proof = self.context.proof
@@ -268,7 +272,8 @@ class Node:
             async with _give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
                 await asyncio.gather(*map(self.gossip.exchange, others))
                 await self.admission.wait_for_pending()  # An exchange skips the records that another one is fetching.
-            # Anyone can claim a rank, so a claim counts only if a sealer has signed such a manifest.
+            # Repeat if a peer has reported a newer manifest (a higher *rank*) than this pass began with. Anyone can
+            # claim a rank, so a claim counts only if a sealer has signed such a manifest.
             highest = max(self.catch_up.highest_offered, self.ledger.records.rank)
             if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
                 return
