@@ -1,4 +1,5 @@
-// Each function adds one family of kernels to the Python module.
+// Each function adds one family of kernels to the Python module. module.cpp calls them, and the file of the same name,
+// such as spiking/bind_lif.cpp, defines each.
 #pragma once
 #include <nanobind/nanobind.h>
 

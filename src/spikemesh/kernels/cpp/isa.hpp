@@ -1,4 +1,5 @@
-// Common definitions for sources that are compiled once per instruction set. The macro ISA names their namespace.
+// Common definitions for the kernels, which are compiled once per instruction set so that one binary is fast on every
+// CPU. The build sets the macro ISA to generic, avx2 or avx512, which names the namespace of each copy.
 #pragma once
 
 #ifndef ISA

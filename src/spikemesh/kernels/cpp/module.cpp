@@ -1,4 +1,6 @@
-// Defines the Python extension module spikemesh.kernels._native.
+// Defines the Python extension module spikemesh.kernels._native, which kernels/dispatch.py loads. It holds each kernel
+// once per instruction set (generic, avx2, avx512). `instruction_sets` lists those that this CPU supports, best first,
+// and `use_instruction_set` selects one for the whole process.
 #include <string>
 
 #include "arrays.hpp"

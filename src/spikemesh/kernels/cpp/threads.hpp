@@ -31,7 +31,8 @@ void parallel_for(int64_t num_items, int num_threads, const Work& work) {
     for (std::thread& thread : threads) thread.join();
 }
 
-// Scratch memory with `size` elements per worker. Workers do not share cache lines.
+// Scratch memory with `size` elements per thread. Rounding up to 16 floats (64 bytes) keeps the threads from sharing
+// cache lines.
 template <class T>
 class Scratch {
 public:

@@ -12,7 +12,8 @@ An encoded delta has one *section* per chunk, which holds that chunk's codes, po
 several ways to encode the positions (see `cpp/delta/positions.cpp`). Only the shortest encoding is valid, and it is
 called *canonical*.
 
-An *accumulator* is an int64 array that holds the exact sum of many deltas for one chunk.
+`swarm/codec` builds a delta with `select_largest`, `quantize` and `encode_positions`, and checks a received one with
+`decode_sections`. `accumulate` adds it to *accumulators*, the int64 arrays that hold each chunk's exact sum of deltas.
 
 Shapes: A coordinates, K sent values, C chunks, G groups.
 """
@@ -112,7 +113,8 @@ def encode_positions(indices: Integers, num_coordinates: int) -> EncodedPosition
         ValueError: If the indices are not strictly ascending or not in `range(num_coordinates)`.
     """
     chunk_count = count_chunks(num_coordinates)
-    capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)  # size in the worst case
+    # The shortest encoding is no longer than a bitmap, or than 17 bits per index plus a byte of padding per chunk.
+    capacity = min(-(-num_coordinates // 8), 17 * len(indices) // 8 + chunk_count)
     table = np.empty(chunk_count, np.uint8), np.empty(chunk_count, np.int64), np.empty(chunk_count, np.int64)
     data = np.empty(capacity, np.uint8)
     num_bytes = native.encode_positions(np.ascontiguousarray(indices), num_coordinates, *table, data)

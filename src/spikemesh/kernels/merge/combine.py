@@ -1,7 +1,8 @@
-"""Merge (`combine`) or inspect (`scan`) one tile of a tensor.
+"""Merge (`combine`) or inspect (`scan`) one *tile* of a checkpoint tensor, which is a slice of its flattened elements.
 
-Tiles are passed as raw bytes. Here, a coordinate is an index into a tile, and a weight is an input's integer merge
-coefficient.
+`spikemesh.checkpoint` streams files through these C++ kernels as raw bytes. Here, a *coordinate* is an index into a
+tile, and a *weight* is an input's integer merge coefficient. The *base* is the model that the inputs were fine-tuned
+from, or zero. An input is *active* at a coordinate if it differs from the base there. Most methods skip the others.
 """
 
 from __future__ import annotations

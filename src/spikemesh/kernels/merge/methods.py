@@ -1,4 +1,4 @@
-"""The merge methods. The planner, the recipe, the command line and its help all read them from here.
+"""The methods by which `spikemesh merge` combines checkpoints. Their numbers must match `cpp/merge/methods.hpp`.
 
 This module imports neither NumPy nor the compiled kernels, so that `spikemesh merge --help` starts quickly.
 """
@@ -10,11 +10,12 @@ from enum import IntEnum
 
 
 class Method(IntEnum):
-    """A way to merge the values that several inputs have at one coordinate.
+    """A way to merge the values that several inputs have at one coordinate (element of a tensor).
 
-    Every method merges the differences between the inputs and the base, and adds the result to the base. If no base is
-    given, the base is taken to be zero. An input is *active* at a coordinate if it differs from the base there, or if
-    the `mask` argument of `combine` is set there. A coordinate with no active input keeps the base value.
+    The *base* is the model that the inputs were fine-tuned from, or zero if none is given. Every method merges the
+    differences between the inputs and the base, and adds the result to the base. An input is *active* at a coordinate
+    if it differs from the base there, or if the `mask` argument of `combine` is set there. A coordinate with no active
+    input keeps the base value.
     """
 
     ACTIVE_MEAN = 0

@@ -12,7 +12,7 @@ that the unit is a power of two.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
 *time-major* layout they are C-contiguous. In the *feature-major* layout their shapes are still [L, B, N] and [B, N],
-but they are transposed views of contiguous arrays [N, L, B] and [N, B].
+but they are transposed views of contiguous arrays [N, L, B] and [N, B]. The block-sparse layers prefer that layout.
 
 Shapes: L tokens, B batch, N neurons.
 """
@@ -36,7 +36,8 @@ MAX_EVENT = 127
 def get_event_unit(max_event: int) -> float:
     """Return the value of the smallest event: 1 for binary spikes, and 1 / 8 for a `max_event` of 127.
 
-    Inputs have a standard deviation of about 1. More levels are spent half on a finer unit and half on a wider range.
+    Inputs have a standard deviation of about 1. Four times as many levels halve the unit and double the largest event,
+    so they improve resolution and range equally.
 
     Raises:
         ValueError: `max_event` is not an integer from 1 to 127.

@@ -1,10 +1,13 @@
 """Map the most recent bytes of a sequence to a row of an n-gram embedding table.
 
+The model adds these rows to the embedding of the current byte, which gives it the recent context at little cost.
+
 Each table has an integer *order*, which determines how the row is chosen. With a positive order n, the row index is a
 hash of the last n bytes. With the special order `WORD`, the row index is a hash of the current word. With the special
 order `LINE`, it is the position in the current line.
 
-The functions accept NumPy arrays and torch tensors. `runtime/spikemesh.c` must select the same rows.
+The functions accept both NumPy arrays and torch tensors of int64, so they multiply by booleans instead of calling
+`where`. `runtime/spikemesh.c` must select the same rows, and changing a hash invalidates every trained table.
 
 Shapes: T tokens of history, B batch.
 """
@@ -43,7 +46,7 @@ def lookup_rows(order: int, num_rows: int, history: Any, *, length: int) -> Any:
 
 def to_word_chars(tokens: Any) -> Any:
     """Lowercase ASCII letters, keep digits, `_`, `'` and non-ASCII bytes, and map everything else to 0."""
-    lowercase = tokens | 32
+    lowercase = tokens | 32  # In ASCII, the two cases differ in this bit.
     latin = (lowercase >= ord("a")) & (lowercase <= ord("z"))
     digits = (tokens >= ord("0")) & (tokens <= ord("9"))
     others = digits | (tokens == ord("_")) | (tokens == ord("'")) | (tokens >= 128)
@@ -64,7 +67,7 @@ def word_rows(recent: Sequence[Any], num_rows: int) -> Any:
     in_word: Any = 1
     for letters in recent:
         in_word = in_word * (letters > 0)
-        value = value + in_word * (_mix(value, letters) - value)
+        value = value + in_word * (_mix(value, letters) - value)  # Stops changing at the start of the word.
     return _to_row(value, num_rows)
 
 
@@ -78,14 +81,17 @@ def line_rows(history: Any, context: int) -> Any:
     window = 1
     while window < context:  # `count` is capped at `window` so far, and each pass raises that cap by `extension`
         extension = min(window, context - window)
+        # A count at the cap may be too low. The token `extension` back is in the same line, so count on from there.
         count = count[extension:] + (count[extension:] == window) * (count[:-extension] + extension - window)
         window += extension
     return count
 
 
 def _mix(value: Any, item: Any) -> Any:
+    """Take one step of a polynomial hash. Keeping 31 bits ensures that no product overflows int64."""
     return (value * 1_000_003 + item) & 0x7FFFFFFF
 
 
 def _to_row(value: Any, num_rows: int) -> Any:
+    """Spread hashes over the rows with Knuth's multiplicative hash, without its poorly mixed low bits."""
     return (value * 2_654_435_761 >> 7) % num_rows

@@ -1,7 +1,10 @@
-"""Symmetric 8-bit and 4-bit quantization of weights, in the layouts that model files store and the kernels read.
+"""Symmetric 8-bit and 4-bit quantization of weights, in the layouts that model files store and the C runtime reads.
 
 A weight is approximately `scale * integer`. 8-bit integers are stored as int8. 4-bit integers are stored as uint8, two
 per byte (see `pack_int4`).
+
+`lm/model/quantization.py` calls `quantize_rows` for embedding tables, and `quantize_blocks` for block-sparse matrices.
+Such a matrix consists of one dense *block* for each group of neurons.
 
 Shapes: G groups, I inputs per group, N outputs per group or rows.
 """
@@ -70,7 +73,7 @@ def pack_int4(integers: Integers) -> npt.NDArray[np.uint8]:
 
 def unpack_int4(packed: npt.NDArray[np.uint8], length: int) -> Integers:
     """Invert `pack_int4`, whose input had `length` values along the last axis."""
-    signed = packed.view(np.int8)
+    signed = packed.view(np.int8)  # Shifting a signed byte right extends the sign of its high nibble.
     integers: Integers = np.concatenate([signed << 4, signed], axis=-1)[..., :length] >> 4
     return integers
 
@@ -110,7 +113,7 @@ def _search_scale(block: Floats, largest: Floats) -> Floats:
     step = max(1, _CHUNK_SIZE // block.shape[1])
     for first in range(0, len(block), step):
         for scale, error in zip(candidates, errors, strict=True):
-            # Errors are measured in steps, so that their squares neither overflow nor underflow.
+            # Errors are measured in multiples of the scale, so that their squares neither overflow nor underflow.
             steps = block[first : first + step] / scale
             steps -= np.rint(steps).clip(-WeightDType.INT4.max_value, WeightDType.INT4.max_value)
             error += np.square(steps, out=steps).sum(axis=0)

@@ -3,7 +3,10 @@
 //
 // Parameters are split into *chunks*, and a delta has values for only some parameters of a chunk. Each of these *sent*
 // values is the integer level * unit: a 4-bit code selects the level, and a scale byte, shared by a group of 64 values,
-// selects the unit. The kernel adds weight * level * unit at the value's position. delta.hpp describes the data layout.
+// selects the unit. The kernel adds weight * level * unit at the value's position in its chunk.
+//
+// Each chunk has a *section* of bytes: its codes (two per byte, low nibble first), its encoded positions and its
+// scales. The caller has already decoded the positions. `before` and `after` have one array per chunk with sent values.
 //
 // The kernel reads the accumulator from `before` and writes it to `after`. It copies a block of entries from `before`
 // to `after`, and adds to these entries while they are still in cache. Then it moves on to the next block.
@@ -36,7 +39,8 @@ static bool are_valid_scales(const uint8_t* scales, int64_t num_groups) {
     return true;
 }
 
-// Looks up the level of each code in [start, end). `start` must be even.
+// Looks up the level of each code in [start, end). `start` must be even. The vector loop takes 32 codes at a time: it
+// splits 16 bytes into nibbles, interleaves them back into their order, and uses them as indices into the codebook.
 static void decode_levels(const int8_t* codebook, const uint8_t* codes, int64_t start, int64_t end, int8_t* levels) {
     typedef int8_t Signed __attribute__((vector_size(16)));
     typedef uint8_t Bytes __attribute__((vector_size(16)));
@@ -66,6 +70,7 @@ static void accumulate_chunk(const int8_t* codebook, const uint8_t* codes, const
                              int64_t count, const uint16_t* positions, int64_t size, const int64_t* before,
                              int64_t* after) {
     int64_t num_copied = 0;
+    // Makes sure that `after` holds the entries of `before` up to and including `position`.
     const auto copy_through = [&](int64_t position) {
         if (position < num_copied) return;
         const int64_t stop = min(size, max(position + 1, num_copied + kCopyBlock));

@@ -3,7 +3,11 @@
 //
 // Parameters (*coordinates*) are split into *chunks*, and a delta has values for only some parameters of a chunk, its
 // *sent* values. An encoded delta consists of a *chunk table*, which gives each chunk's sizes and position encoding,
-// and of one *section* of bytes per chunk. delta.hpp describes the format and the kernels.
+// and of one *section* of bytes per chunk. A sent value is level * unit. Its 4-bit *code* selects one of 16 integer
+// *levels*, and a *scale* byte gives the unit of a group of 64 values.
+//
+// kernels/delta/delta.py wraps these functions and documents their arguments. A worker builds a delta with
+// select_largest, quantize and encode_positions. A node checks it with decode_sections, and adds it with accumulate.
 #include <nanobind/stl/vector.h>
 
 #include <cmath>

@@ -22,9 +22,10 @@ namespace spikemesh {
 constexpr int64_t kChunkSize = 65536;  // coordinates per chunk; the last chunk may be shorter
 constexpr int kGroupSize = 64;         // sent values of one chunk that share a scale
 constexpr int kNumCodes = 16;
-constexpr int kNumScales = 136;
+constexpr int kNumScales = 136;  // 17 exponents times 8 mantissas (see scale_to_unit)
 
-// Encoding of a chunk's positions. kRice + k is Golomb-Rice with parameter k.
+// Encoding of a chunk's positions: nothing if every value is sent, one bit per coordinate, or the gaps between the
+// positions. kRice + k stores the gaps in the Golomb-Rice code with k low bits.
 enum Form : int { kFull = 0, kBitmap = 1, kRice = 2 };
 constexpr int kMaxK = 15;
 constexpr int kNumForms = kRice + kMaxK + 1;
@@ -42,7 +43,7 @@ struct Section {
 // Per-chunk metadata of a delta. Each array has shape [C].
 struct ChunkTable {
     int64_t num_coordinates;  // total over all chunks
-    const uint8_t* forms;
+    const uint8_t* forms;     // each a Form
     const int64_t* num_sent;
     const int64_t* num_bytes;  // size of the encoded positions
 
@@ -81,7 +82,8 @@ struct EncodedChunks {
 // The level of each code, and the decision thresholds between levels. Both arrays are ascending.
 struct Codebook {
     float values[kNumCodes];
-    // A value gets the highest code c with thresholds[c] <= 256 + 2 * value / unit. thresholds[0] is -infinity.
+    // A value gets the highest code c with thresholds[c] <= 256 + 2 * value / unit. This maps the levels -128..127 and
+    // the midpoints between them to integers in 0..511. thresholds[0] is -infinity.
     float thresholds[kNumCodes];
 };
 
@@ -92,10 +94,14 @@ struct PackedDelta {
     int8_t levels[kNumCodes];
 };
 
+// A scale byte is a tiny float with an exponent e (high 5 bits) and a mantissa m (low 3). Its unit is (8 + m) * 2^e.
 static constexpr int64_t scale_to_unit(int scale) { return int64_t{8 + (scale & 7)} << (scale >> 3); }
 
 INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vector stores write 16 at a time
 
+// A worker calls the first three kernels in turn to build a delta. A node calls the last two to check it and to add it
+// to the model. The macro declares them once per instruction set.
+//
 // select_largest: Writes the ascending coordinates [K] of the K largest magnitudes. Ties go to the lower coordinate.
 // Returns false if any value is not finite. `scratch` must hold select_scratch_size(size) elements.
 //

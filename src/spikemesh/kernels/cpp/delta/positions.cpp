@@ -3,7 +3,8 @@
 // Parameters are split into *chunks* of up to 65,536. Each chunk stores its positions in one of three *forms*: nothing
 // if all values are sent, a bitmap, or Golomb-Rice coded gaps. A *gap* is the number of parameters skipped before a
 // sent value. Rice coding with parameter k first stores the low k bits of every gap (the *low parts*). It then stores
-// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*).
+// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*). For example, the
+// positions 2 and 8 have the gaps 2 and 5. With k = 1, the low parts are 0 and 1, and the unary parts are 01 and 001.
 //
 // Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
 // the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.
@@ -141,6 +142,8 @@ static int64_t count_below(const int64_t* indices, int64_t size, int64_t limit) 
 
 }  // namespace
 
+// Encodes the ascending parameter indices `indices` [size], chunk by chunk. Returns the number of bytes written, or -1
+// if the indices are invalid or do not fit the buffer. `scratch` must hold one chunk's positions.
 int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coordinates, const EncodedChunks& encoded,
                          uint16_t* scratch) {
     if (!is_ascending(indices, size, num_coordinates)) return -1;
@@ -149,7 +152,7 @@ int64_t encode_positions(const int64_t* indices, int64_t size, int64_t num_coord
     const int64_t* const end = indices + size;
     for (int64_t chunk = 0; chunk < chunks.num_chunks(); ++chunk) {
         const int64_t count = count_below(indices, end - indices, (chunk + 1) * kChunkSize);
-        for (int64_t i = 0; i < count; ++i) scratch[i] = static_cast<uint16_t>(indices[i]);
+        for (int64_t i = 0; i < count; ++i) scratch[i] = static_cast<uint16_t>(indices[i]);  // modulo the chunk size
         const Encoding best = choose_encoding(scratch, count, chunks.size(chunk));
         const int64_t num_bytes = bits_to_bytes(best.num_bits);
         if (num_written + num_bytes > encoded.capacity) return -1;
@@ -210,6 +213,7 @@ INLINE int64_t find_in_word(uint64_t word, int first_bit, uint16_t* out) {
         done += __builtin_popcount(mask16);
     }
 #else
+    // `word &= word - 1` clears the lowest set bit. Setting bit 63 keeps ctz defined once no bit is left.
     const int64_t num = __builtin_popcountll(word);
     for (; done < num; done += 8)
 #pragma GCC unroll 8
@@ -234,8 +238,8 @@ static void find_ones(const BitReader& reader, int64_t from, int64_t count, uint
     }
 }
 
-// Low parts and positions are packed as four 16-bit fields per 64-bit word. The helpers below accept one word or a
-// vector of words.
+// Low parts and positions are packed as four 16-bit fields per 64-bit word. Multiplying a number by kFieldOnes copies
+// it into all four. The helpers below accept one word or a vector of words.
 constexpr uint64_t kFieldOnes = 0x0001000100010001;
 
 // Widens the four lowest k-bit fields of x to 16 bits each. Requires k <= 8.
@@ -268,8 +272,10 @@ INLINE void convert_to_positions(uint16_t* ends, Word indices, int k, Word low) 
 
 // Converts the end offsets of the unary parts in `out` to positions. Returns the last position. If that is outside the
 // chunk, positions may have overflowed 16 bits, so `out` is undefined.
+//
+// The three loops do the same for 32, 4 and 1 positions at a time. Read the last one first.
 static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint16_t* out) {
-    constexpr uint64_t kFieldIndices = 0x0003000200010000;
+    constexpr uint64_t kFieldIndices = 0x0003000200010000;  // the fields 0, 1, 2, 3
     const int64_t high = (int64_t{out[count - 1]} - (count - 1)) << k;
     int64_t i = 0;
     uint64_t low = 0;  // running total of the low parts
@@ -307,6 +313,8 @@ static int64_t add_low_parts(const BitReader& reader, int k, int64_t count, uint
     return high + static_cast<int64_t>(low) + count - 1;
 }
 
+// Decodes the `count` positions of a chunk of `size` parameters from untrusted bytes. Returns what is wrong with them,
+// or kNone. *Canonical* means that they are the shortest encoding.
 static Defect decode_chunk(int form, const BitReader& reader, int64_t count, int64_t size, uint16_t* out) {
     if (form == kFull && count != size) return {Defect::kPositionCount, size};
     if (count == size) return {form == kFull && !reader.num_bytes ? Defect::kNone : Defect::kNotCanonical};
@@ -327,6 +335,8 @@ static Defect decode_chunk(int form, const BitReader& reader, int64_t count, int
 
 }  // namespace
 
+// Validates each chunk's *section* of a delta: its 4-bit value codes, its encoded positions and its scale bytes. Writes
+// the positions of the chunks that do not send every value, and returns the first defect.
 Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions) {
     for (int64_t chunk = 0; chunk < chunks.num_chunks(); ++chunk) {
         const Section section = chunks.section(chunk);

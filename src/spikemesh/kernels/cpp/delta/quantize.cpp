@@ -3,7 +3,10 @@
 // Each value is approximated by level * unit. Its 4-bit *code* selects the level from a codebook of 16 integers. Each
 // *group* of 64 values shares a *scale* byte, which encodes the unit as a tiny float. The quantizer tries a few scales
 // per group and keeps the one with the lowest squared error. To find a value's nearest level, it compares the value's
-// *cell*, 256 + 2 * value / unit, with the codebook's thresholds.
+// *cell*, 256 + 2 * value / unit, with the codebook's thresholds. Levels lie in -128..127, so this formula maps them
+// and the midpoints between them to integers in 0..511.
+//
+// A comparison of SIMD vectors gives -1 in each lane where it is true and 0 elsewhere, so subtracting it counts.
 //
 // The code works in float32 and follows the tests' NumPy reference operation by operation, with identical results.
 #include "delta.hpp"
@@ -23,11 +26,13 @@ typedef uint8_t Bytes __attribute__((vector_size(kVecSize)));
 typedef float Floats4 __attribute__((vector_size(16)));
 
 constexpr int kNumVectors = kGroupSize / kVecSize;
-constexpr int kCandidates[] = {0, -1, 1, -2, -3};  // must match SCALE_CANDIDATES in the tests' reference
+// The scales to try, relative to the smallest one that clips no value. A smaller scale clips the largest values, but
+// rounds the others more finely. Must match SCALE_CANDIDATES in the tests' reference.
+constexpr int kCandidates[] = {0, -1, 1, -2, -3};
 
-// Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. A scale consists of
-// an exponent and three mantissa bits, so the function rounds x up to three mantissa bits and reads the scale from the
-// bits of the result.
+// Returns the smallest scale whose unit is at least x, or a value >= kNumScales if there is none. The scale 8 * e + m
+// has the unit (8 + m) * 2^e, which is a float with the exponent e + 3 and three mantissa bits. The function therefore
+// rounds away the other 20 mantissa bits of x upward, and subtracts 3 and the float's bias of 127 from the exponent.
 static int find_scale(float x) {
     if (x <= 8.0f) return 0;
     uint32_t bits;
@@ -62,6 +67,7 @@ INLINE Floats look_up(const Floats* table, Ints code) {
 INLINE Floats look_up(const Floats* table, Ints code) { return shuffle(table[0], table[1], code); }
 #endif
 
+// Returns the highest code whose threshold is at most `cell`: by binary search with AVX2, and otherwise by counting.
 INLINE Ints nearest_code(const LevelSearch& search, Floats cell) {
 #if defined(__AVX2__)
     Ints code = (cell >= search.splat_thresholds[8]) & 8;
@@ -147,6 +153,8 @@ INLINE bool quantize_group(const LevelSearch& search, const Floats* group, float
 
 }  // namespace
 
+// Quantizes `values` * 2**shift, and writes one code per value and one scale per group. The shift converts weight
+// changes to the integers in which nodes sum them. Returns false if a value is too large.
 bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes, uint8_t* scales) {
     const LevelSearch search(levels);
     const float max_level = min(-levels.values[0], levels.values[kNumCodes - 1]);

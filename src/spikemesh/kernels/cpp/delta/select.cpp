@@ -1,4 +1,5 @@
-// Exact top-k selection by magnitude, without sorting.
+// Exact top-k selection by magnitude, without sorting. A worker uses it to choose the `num_sent` largest weight changes
+// for its delta. Start with `select_largest`, at the end.
 //
 // Non-negative floats sort in the same order as their bit patterns, so the code clears the sign bit and compares 31-bit
 // integers. A sample of the values gives two bounds that probably enclose the k-th largest magnitude. One pass collects
@@ -32,7 +33,7 @@ INLINE Ints magnitudes(const float* values) {
     return bits & 0x7fffffff;
 }
 
-// Packs a lane mask into one bit per lane.
+// Packs a comparison's result, which is -1 in the lanes where it is true and 0 elsewhere, into one bit per lane.
 INLINE unsigned to_bitmask(Ints mask) {
 #if defined(__AVX2__)
     return static_cast<unsigned>(_mm256_movemask_ps((__m256)mask));
@@ -90,6 +91,8 @@ struct Counts {
     bool finite = true;
 };
 
+// Copies the magnitudes within the bounds to `candidates`, and counts those above. The last loop is the plain version
+// of the two vector loops.
 static Counts collect_candidates(const float* values, int64_t size, Bounds bounds, uint32_t* candidates) {
     Counts counts;
     uint32_t largest = 0;
@@ -115,7 +118,7 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
     Ints lane_max{}, above{};
     for (; i + kVecSize <= size; i += kVecSize) {
         const Ints bits = magnitudes(values + i);
-        above -= bits > high;
+        above -= bits > high;  // true is -1
         lane_max = bits > lane_max ? bits : lane_max;
         for (unsigned between = to_bitmask((bits >= low) & (bits <= high)); between; between &= between - 1)
             *out++ = magnitude(values[i + __builtin_ctz(between)]);
@@ -138,7 +141,7 @@ static Counts collect_candidates(const float* values, int64_t size, Bounds bound
 }
 
 // Writes the indices of all magnitudes above the threshold, and of the first `num_equal` magnitudes that equal the
-// threshold.
+// threshold. In the bit masks, x & -x is the lowest set bit, and x &= x - 1 clears it.
 static void write_selected(const float* values, int64_t size, uint32_t threshold, int64_t num_equal, int64_t num_sent,
                            int64_t* indices) {
     int64_t done = 0;
@@ -178,6 +181,8 @@ static void write_selected(const float* values, int64_t size, uint32_t threshold
 
 }  // namespace
 
+// Writes the ascending indices of the `num_sent` largest magnitudes. Ties go to the lower index. Returns false if a
+// value is not finite. `scratch` must hold size + 16 elements, because vector stores write past the last candidate.
 bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch) {
     Counts counts = collect_candidates(values, size, estimate_bounds(values, size, num_sent), scratch);
     if (!counts.finite) return false;

@@ -1,5 +1,6 @@
 // Python bindings of `combine`, which merges tensors elementwise, and `scan`, which computes statistics of one tensor.
-// They take the tensors as raw bytes and release the GIL while running. combine.hpp describes the arguments.
+// They take the tensors as raw bytes, check all sizes, and release the GIL while running. kernels/merge/combine.py
+// wraps them. In and Out are flat NumPy arrays, and `require` raises ValueError.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/vector.h>
 
@@ -16,6 +17,10 @@
 namespace spikemesh {
 namespace {
 
+// `weights` are the inputs' integer coefficients, and `divisor` divides the result of the method SUM. `base` is the
+// tensor that the inputs were fine-tuned from. Most methods skip values that equal the base, except where `mask` is
+// set. Weights are limited to 28 bits, so that a weight times a float32 is exact in a double. Returns the fields of
+// CombineStats.
 nb::tuple combine(int method, const std::vector<In<uint8_t>>& inputs, const std::vector<int64_t>& weights,
                   int64_t divisor, std::optional<In<uint8_t>> base, std::optional<In<uint8_t>> mask, int dtype,
                   int out_dtype, Out<uint8_t> out) {

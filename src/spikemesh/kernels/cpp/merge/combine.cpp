@@ -1,7 +1,16 @@
-// Vectorized implementation of `combine`, which merges tensors elementwise, and `scan` (see combine.hpp).
+// `combine` merges a slice of several checkpoint tensors elementwise, and rounds each exact result once. `scan` counts
+// the nonzero and non-finite values of one tensor, and finds their range. combine.hpp declares both.
 //
-// This file walks over a tile, decodes and encodes its elements, and collects statistics. fast_path.hpp and
-// vector_methods.hpp compute the results. It is compiled once per instruction set.
+// A *coordinate* is an element's index, and each input has an integer *weight*. The *base* is the tensor that the
+// inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there, or if
+// the job's `mask` is set there.
+//
+// `combine_as` is the main loop. It lets fast_path.hpp merge as far as it can, and gives the rest to the *general
+// path*, `combine_block`. That decodes the elements to doubles, has vector_methods.hpp compute the results, encodes
+// them and collects statistics. The file is compiled once per instruction set.
+//
+// Doubles and Longs are SIMD vectors with kVecSize lanes. A comparison of vectors gives a mask, which is -1 in each
+// lane (element) where it is true and 0 elsewhere. Subtracting a mask therefore counts.
 #include "combine.hpp"
 
 #include <cmath>
@@ -18,8 +27,9 @@
 namespace spikemesh::ISA {
 namespace {
 
-// ---- merging a tile -------------------------------------------------------------------------------------------------
+// ---- combine --------------------------------------------------------------------------------------------------------
 
+// The statistics of one block of coordinates, per lane. The first three are counts, and the last two are masks.
 struct Tally {
     Longs active{}, nonzero{}, underflowed{}, nonfinite{}, overflowed{};
 };
@@ -52,6 +62,7 @@ INLINE void combine_lanes(const CombineJob& job, const BlockPointers& pointers, 
     }
     lanes.nonfinite = nonfinite;
     Doubles exact{};
+    // A weight times a float64 does not fit in a double, so float64 inputs always need big integers.
     if constexpr (dtype == F64)
         merge_with_big_integers(job, lanes, ~Longs{}, exact);
     else
@@ -90,6 +101,7 @@ static void combine_block(const CombineJob& job, const BlockPointers& pointers, 
     const int num_inputs = job.num_inputs;
     Lanes lanes;
     Tally tally;
+    // The two loops are the same, but passing F32 as a constant lets the compiler specialize the first.
     if (job.out_dtype == F32)
         for (int64_t offset = 0; offset < count; offset += kVecSize)
             combine_lanes<dtype>(job, pointers, offset, weights, num_inputs, format, F32, lanes, tally);

@@ -1,4 +1,13 @@
-// Vectorized conversion between raw tensor elements and doubles, for sources compiled per instruction set.
+// Converts the raw elements of checkpoint tensors to doubles (`decode`) and back (`encode`), one SIMD vector at a time.
+// The merge kernel computes in doubles, which hold every value of every dtype exactly.
+//
+// The bit tricks follow from the layouts below, each of which starts with a sign bit. A cast between vector types keeps
+// the bits, and __builtin_convertvector keeps the values.
+//
+//                     F64    F32   BF16   F16   F8_E5M2   F8_E4M3
+//     exponent bits    11      8      8     5         5         4
+//     mantissa bits    52     23      7    10         2         3
+//     exponent bias  1023    127    127    15        15         7
 #pragma once
 #include <cstring>
 #include <limits>
@@ -68,6 +77,8 @@ struct F8Tables {
     constexpr F8Tables() : e4m3(), e5m2() {
         const double nan = std::numeric_limits<double>::quiet_NaN();
         for (int i = 0; i < 256; ++i) {
+            // E4M3 has one NaN per sign and no infinity. E5M2's infinities become NaN, since the merge treats both
+            // alike.
             e4m3[i] = (i & 0x7f) == 0x7f ? nan : decode_f8(i, 3, 7);
             e5m2[i] = (i & 0x7c) == 0x7c ? nan : decode_f8(i, 2, 15);
         }
@@ -75,7 +86,8 @@ struct F8Tables {
 };
 constexpr F8Tables kF8Tables;
 
-// Converts float16 bit patterns to floats. One multiplication rebiases the exponent and normalizes subnormals.
+// Converts float16 bit patterns to floats. The shift by 13 = 23 - 10 aligns the mantissas. Multiplying by 2^112 =
+// 2^(127 - 15) corrects the bias and normalizes subnormals. An exponent of all ones (infinity or NaN) stays all ones.
 template <class Numbers, class Bits>
 INLINE Numbers decode_f16(Bits bits) {
     const Bits special = (Bits)((bits & 0x7c00) == 0x7c00) & 0x7f800000;
@@ -114,6 +126,7 @@ static double decode_one(int dtype, const uint8_t* data) {
 
 // ---- encode ---------------------------------------------------------------------------------------------------------
 
+// Returns the bits of x, which must already be rounded to the 8-bit format.
 static uint8_t encode_f8(double x, int mantissa_bits, int bias) {
     if (x == 0.0) return 0;
     const uint64_t bits = to_bits(x);
@@ -125,9 +138,12 @@ static uint8_t encode_f8(double x, int mantissa_bits, int bias) {
     return sign | static_cast<uint8_t>(((exponent + bias) << mantissa_bits) | mantissa);
 }
 
-// Rounds to the format's precision, ties to even, by adding and subtracting a number so large that the addition drops
-// the extra bits of x. For a huge x, the exponent of that number can overflow. This is harmless, because both x and the
-// result are then outside the format's range.
+// Rounds to the format's precision, ties to even, by adding and subtracting `large`. Doubles near `large` are as far
+// apart as the format's numbers near x, so the addition drops the extra bits of x. The factor 1.5 keeps the sum's
+// exponent the same for either sign of x. Subnormals are all spaced like the numbers with the `lowest` exponent.
+//
+// For a huge x, the exponent of `large` can overflow. This is harmless, because both x and the result are then outside
+// the format's range.
 INLINE Doubles round_to(Doubles x, const Format& format) {
     const Longs lowest = Longs{} + (static_cast<int64_t>(format.min_exponent + 1023) << 52);
     Longs exponent = (Longs)x & 0x7ff0000000000000;

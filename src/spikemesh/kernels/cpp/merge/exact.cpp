@@ -1,6 +1,9 @@
-// Slow but always exact fallback of `combine` (see combine.hpp), which merges one element of several tensors.
+// Slow but always exact fallback of the checkpoint merge `combine`. It merges one element of several tensors, when the
+// inputs are float64 or when their weighted sum does not fit in doubles.
 //
-// methods.hpp reduces each merge method to a fraction. This file computes it with big integers, and rounds it once.
+// Each input gives a term weight * value. Most methods skip a value that equals the *base*, the model that the inputs
+// were fine-tuned from, unless the element is `masked`. `apply_method` reduces the terms to a fraction: a sum of terms
+// over an integer. This file computes the fraction with a big integer (WideSum), and rounds it once.
 #include "exact.hpp"
 
 #include <cmath>
@@ -13,7 +16,7 @@
 namespace spikemesh {
 namespace {
 
-// Returns the exact sum. Even 2^31 terms over the whole range of double need only 38 of WideSum's 64-bit words.
+// Returns the exact sum. `low` and `high` are the extreme exponents of the values' last bits, and size the big integer.
 WideSum sum_terms(const Term* terms, int count) {
     int low = 1 << 20;
     int high = -(1 << 20);
@@ -23,7 +26,7 @@ WideSum sum_terms(const Term* terms, int count) {
         low = exponent < low ? exponent : low;
         high = exponent > high ? exponent : high;
     }
-    WideSum sum(low, high + 53 + 31 + 31);
+    WideSum sum(low, high + 53 + 31 + 31);  // the bits of a value, of a weight, and of the number of terms
     for (int i = 0; i < count; ++i) {
         if (terms[i].weight == 0 || terms[i].value == 0.0) continue;
         const Significand value(terms[i].value);
@@ -49,6 +52,7 @@ ExactResult combine_exact(const CombineJob& job, const double* values, double ba
     const Fraction fraction = apply_method(job, terms, count, base);
     if (fraction.count == 0) return {base, false};
     const WideSum sum = sum_terms(terms, fraction.count);
+    // A narrower dtype is rounded again later. Rounding to odd (setting the last bit if inexact) makes that harmless.
     const Rounding rounding = job.out_dtype == F64 ? Rounding::nearest_even : Rounding::to_odd;
     const double value = sum.divided_by(static_cast<uint64_t>(fraction.divisor), rounding);
     return {value, value == 0.0 && sum.sign() != 0};

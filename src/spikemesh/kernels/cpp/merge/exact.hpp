@@ -1,4 +1,5 @@
-// Slow but always exact fallback of the tensor merge `combine`. It merges a single element with big integers.
+// Slow but always exact fallback of the checkpoint merge `combine`. It merges a single element with big integers, when
+// the inputs are float64 or when their weighted sum does not fit in doubles.
 #pragma once
 #include "combine.hpp"
 
@@ -21,7 +22,8 @@ struct Term {
 // Returns the sign of the exact sum of the terms: -1, 0 or 1.
 int sign_of_sum(const Term* terms, int count);
 
-// Applies the job's merge method to `values` [num_inputs], which must be finite. `masked` makes every input active.
+// Applies the job's merge method to `values` [num_inputs], which must be finite. `base` is the element of the model
+// that the inputs were fine-tuned from, or 0. Most methods skip values that equal it, unless `masked` is set.
 ExactResult combine_exact(const CombineJob& job, const double* values, double base, bool masked);
 
 }  // namespace spikemesh

@@ -1,9 +1,16 @@
-// Fast path of the tensor merge `combine` for the common case: means and sums of float32, bfloat16 or float16. It
-// processes one vector of floats at a time. Only combine.cpp includes this file. combine.hpp defines the terms.
+// Fast path of `combine`, which merges checkpoint tensors elementwise and rounds each exact result only once. It covers
+// float32, bfloat16 and float16, and all merge methods except MAX_MAGNITUDE. combine.cpp calls `combine_fast`, at the
+// end of this file.
+//
+// A *coordinate* is an element's index. Each input has an integer *weight*. The *base* is the tensor that the inputs
+// were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there.
 //
 // The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. The fast path tests
-// this by comparing their exponents. It stops at the first vector that fails the test or contains a tiny, huge or
-// non-finite value. The general path in combine.cpp then takes over.
+// this by comparing their exponents, for one SIMD vector of coordinates at a time. It stops at the first vector that
+// fails the test or contains a tiny, huge or non-finite value. The general path in combine.cpp then takes over.
+//
+// A comparison of vectors gives a mask, which is -1 in each lane (element) where it is true and 0 elsewhere.
+// Subtracting a mask therefore counts. A cast between vector types keeps the bits.
 #pragma once
 #include <cstring>
 
@@ -14,9 +21,11 @@
 namespace spikemesh::ISA {
 namespace {
 
+// A Wide vector has as many lanes as a register has floats. Doubles, Floats, Longs (int64) and Words (uint64) come from
+// convert.hpp, and have half as many.
 constexpr int kWideFloats = kRegisterBytes / 4;
 typedef float WideFloats __attribute__((vector_size(kRegisterBytes)));
-typedef int32_t WideInts __attribute__((vector_size(kRegisterBytes)));  // also used as masks (all ones means true)
+typedef int32_t WideInts __attribute__((vector_size(kRegisterBytes)));  // also used as masks
 typedef uint32_t WideBits __attribute__((vector_size(kRegisterBytes)));
 typedef uint16_t WideShorts __attribute__((vector_size(kRegisterBytes / 2)));
 typedef double WideDoubles __attribute__((vector_size(2 * kRegisterBytes)));
@@ -25,6 +34,7 @@ INLINE WideFloats magnitude(WideFloats x) { return (WideFloats)((WideBits)x & 0x
 
 // ---- conversions ----------------------------------------------------------------------------------------------------
 
+// Reads the elements from `index` on. A bfloat16 is the upper 16 bits of a float32.
 template <int dtype>
 INLINE WideFloats read_floats(const uint8_t* data, int64_t index) {
     if constexpr (dtype == F32) return load<WideFloats>(data + 4 * index);
@@ -42,6 +52,9 @@ INLINE WideFloats read_floats(const uint8_t* data, int64_t index) {
 }
 
 // Rounds to a 16-bit dtype, ties to even. x must be within the dtype's range.
+//
+// To drop n bits in this way, add 2^(n-1) - 1 and the lowest bit that is kept, and then shift. n is 16 for bfloat16,
+// and 13 for float16, which keeps 10 of the 23 mantissa bits.
 template <int dtype>
 INLINE WideShorts to_shorts(WideFloats x) {
     const WideBits bits = (WideBits)x;
@@ -51,8 +64,11 @@ INLINE WideShorts to_shorts(WideFloats x) {
 #elif defined(__AVX2__)
     return (WideShorts)_mm256_cvtps_ph((__m256)x, _MM_FROUND_TO_NEAREST_INT);
 #else
+    // Subtracting 112 from the exponent field changes its bias from 127 (float32) to 15 (float16).
     const WideBits normal = ((WideBits)magnitude(x) - (112 << 23) + 0xfff + (bits >> 13 & 1)) >> 13;
-    const WideBits subnormal = (WideBits)(magnitude(x) + 0.5f) & 0x7ff;  // the ulp of 0.5f is the smallest float16
+    // Below 2^-14, a float16 is a multiple of 2^-24. So are the floats just above 0.5, so adding 0.5 does the rounding
+    // and leaves the multiple in the low bits.
+    const WideBits subnormal = (WideBits)(magnitude(x) + 0.5f) & 0x7ff;
     return __builtin_convertvector((magnitude(x) < 0x1p-14f ? subnormal : normal) | bits >> 31 << 15, WideShorts);
 #endif
 }
@@ -99,8 +115,8 @@ INLINE WideFloats narrow(Doubles low, Doubles high) {
 #endif
 }
 
-// Rounds x to 24 bits, setting the last bit if any nonzero bits were dropped (round to odd). Rounding the result to a
-// narrower dtype then gives the same value as rounding x directly.
+// Rounds x from 53 to 24 bits, setting the last bit if any of the 29 dropped bits was set (round to odd). Rounding the
+// result to a narrower dtype then gives the same value as rounding x directly.
 INLINE Doubles to_odd_float(Doubles x) {
     constexpr uint64_t kDroppedBits = (uint64_t{1} << 29) - 1;
     return (Doubles)(((Words)x | (((Words)x & kDroppedBits) + kDroppedBits)) & ~kDroppedBits);
@@ -108,9 +124,10 @@ INLINE Doubles to_odd_float(Doubles x) {
 
 // ---- the two strategies ---------------------------------------------------------------------------------------------
 
+// What a strategy, MeanOfPair or WeightedSum, returns for the vector of coordinates that starts at `index`.
 struct FastResult {
     WideFloats value;  // rounds to the output dtype like the exact result, unless `needs_fallback` is set
-    WideInts active, needs_fallback;
+    WideInts active, needs_fallback;  // masks: some input is active; the general path must merge this lane
 };
 
 // The mean of two equally weighted inputs that already have the output dtype, computed in float32.
@@ -121,7 +138,7 @@ struct FastResult {
 template <int dtype>
 struct MeanOfPair {
     const uint8_t *first, *second;
-    WideInts use_all_inputs;
+    WideInts use_all_inputs;  // a mask, true for MEAN and false for ACTIVE_MEAN
 
     explicit MeanOfPair(const CombineJob& job)
         : first(job.inputs[0]), second(job.inputs[1]), use_all_inputs(WideInts{} - (job.method == MEAN)) {}
@@ -137,18 +154,28 @@ struct MeanOfPair {
     }
 };
 
-// A weighted sum of any inputs, computed in doubles. The sum is exact if every partial sum fits in a double's 53 bits.
-// Every term is a multiple of u, the unit in the last place of the smallest nonzero value. No partial sum exceeds M,
-// the largest value times the total weight. The sum is therefore exact if M <= 2^53 * u. The comment at the top of
-// vector_methods.hpp shows why dividing an exact sum gives a correctly rounded mean.
+// A weighted sum of any inputs, computed in doubles. With values x, weights w and base b, the methods are:
+//
+//     MEAN           sum(w * x) / sum(w)
+//     SUM            b + sum(w * (x - b)) / divisor = (sum(w * x) + (divisor - sum(w)) * b) / divisor
+//     ACTIVE_MEAN    the mean of the active inputs
+//     TRIMMED_MEAN   the mean of the active inputs, without the lowest and the highest quarter
+//     SIGN_ELECT     the mean of the inputs where x - b has the sign of the vote, sum(w * x) - sum(w) * b
+//
+// The sum is exact if every partial sum fits in a double's 53 bits. Every term is a multiple of u, the unit in the last
+// place of the smallest nonzero value. No partial sum exceeds M, the largest value times the total weight. The sum is
+// therefore exact if M <= 2^53 * u. The quotient is rounded twice, to a double and to the output dtype. That is
+// harmless for a divisor of at most 28 bits (vector_methods.hpp has the proof).
 template <int dtype, int out_dtype>
 struct WeightedSum {
-    static constexpr int kTiny = (127 - 74) << 23;  // bits of 2^-74; smaller inputs could give a subnormal quotient
-    static constexpr int kFinite = 0x7f7fffff;
+    // The bits of the float 2^-74. Larger inputs have u >= 2^-97, and a divisor is at most 2^28. A nonzero quotient is
+    // then at least 2^-125, so it is a normal float32 with all 24 bits.
+    static constexpr int kTiny = (127 - 74) << 23;
+    static constexpr int kFinite = 0x7f7fffff;  // the bits of the largest float
 
     const CombineJob job;
     double weights[kMaxInputs], divisor;
-    double base_weight;  // the base's coefficient, which turns a sum of values into a sum of differences
+    double base_weight;  // the factor of b in the numerator of SUM or in the vote of SIGN_ELECT, and otherwise 0
     int32_t max_spread;  // the sum is exact if the bit patterns of the magnitudes differ by at most this much
 
     explicit WeightedSum(const CombineJob& source_job) : job(source_job) {
@@ -162,6 +189,8 @@ struct WeightedSum {
         const int weight_bits = 64 - __builtin_clzll(static_cast<uint64_t>(total + max(base_term, -base_term)));
         base_weight = static_cast<double>(base_term);
         divisor = static_cast<double>(denominator);
+        // Of the 53 bits, a value takes `precision` and the weights take `weight_bits`. The exponents may differ by the
+        // rest. A float's exponent field starts at bit 23.
         max_spread = (53 - get_format(dtype).precision - weight_bits) * (1 << 23);
     }
 
@@ -185,7 +214,8 @@ struct WeightedSum {
                                   [&](int, WideFloats x) { return (up & (x > base)) | (down & (x < base)); });
     }
 
-    // Ranks the active inputs by value and then by weight, so the order of the inputs does not matter.
+    // An input's rank is the number of active inputs below it. Equal values are ordered by weight, so the order of the
+    // inputs does not matter. The ranks in [first, end) are kept.
     INLINE_MEMBER FastResult trimmed_mean(int64_t index, WideFloats base) const {
         WideInts num_active{}, ranks[kMaxInputs];
         for (int i = 0; i < job.num_inputs; ++i) {
@@ -200,7 +230,7 @@ struct WeightedSum {
             ranks[i] = rank;
             num_active -= x != base;
         }
-        const WideInts first = (num_active >> 2) - (num_active == 3);  // see num_trimmed
+        const WideInts first = (num_active >> 2) - (num_active == 3);  // a quarter, but 1 if 3 are active
         const WideInts end = num_active - first;
         return weighted_sum<true>(
             index, base, [&](int i, WideFloats x) { return (x != base) & (ranks[i] >= first) & (ranks[i] < end); });
@@ -209,6 +239,9 @@ struct WeightedSum {
     // Sums the chosen inputs. With `is_mean_of_chosen`, it divides the sum by their total weight. Otherwise, it adds
     // base_weight * base and divides by `divisor`.
     template <bool is_mean_of_chosen, class Choice>
+    // Sums the inputs in the lanes where the mask is_chosen(i, x) is true. With `is_mean_of_chosen`, it divides the sum
+    // by their total weight, and returns the base if none is chosen. Otherwise, it adds base_weight * base and divides
+    // by `divisor`.
     INLINE_MEMBER FastResult weighted_sum(int64_t index, WideFloats base, Choice is_chosen) const {
         WideBits max_bits = (WideBits)magnitude(base);
         WideBits min_bits_less_1 = max_bits - 1;  // zero wraps around, so it is never the minimum
@@ -244,6 +277,8 @@ struct WeightedSum {
 
 // ---- main loop ------------------------------------------------------------------------------------------------------
 
+// Runs a strategy from `index` on, writes its results and adds to `stats`. Returns the first index that it did not
+// merge.
 template <int dtype, int out_dtype, class Strategy>
 static int64_t combine_with(const CombineJob& job, int64_t index, CombineStats& stats) {
     const Strategy strategy(job);
@@ -260,6 +295,8 @@ static int64_t combine_with(const CombineJob& job, int64_t index, CombineStats& 
         WideInts needs_fallback = result.needs_fallback | ~(abs_value <= largest);
         if (base_data) needs_fallback |= ~(magnitude(base) <= largest);
         if (any((Longs)needs_fallback)) break;
+        // float16 rounds magnitudes up to 2^-25 to zero. The strategies leave tiny results of the other dtypes to the
+        // general path.
         const WideInts is_nonzero = abs_value > (out_dtype == F16 ? 0x1p-25f : 0.0f);
         write_floats<out_dtype>((WideFloats)((WideInts)result.value & is_nonzero), out, index);  // writes -0 as +0
         active -= result.active;
@@ -275,7 +312,7 @@ static int64_t combine_with(const CombineJob& job, int64_t index, CombineStats& 
 }
 
 // Merges coordinates from `index` onward while the fast path applies, and returns the index at which it stopped.
-// Returns immediately for unsupported methods and dtypes.
+// Returns at once for an unsupported method or dtype, or if the job has a `mask` that forces inputs to be active.
 template <int dtype>
 static int64_t combine_fast(const CombineJob& job, int64_t index, CombineStats& stats) {
     if constexpr (dtype == F32 || dtype == BF16 || dtype == F16) {

@@ -1,4 +1,7 @@
-// The merge methods, and their exact definitions at one coordinate (see combine.hpp for the terms).
+// The methods by which `combine` merges checkpoint tensors, defined for one element. Start with `apply_method`.
+//
+// Each input gives a Term, which is its integer weight and its value. The *base* is the element of the model that the
+// inputs were fine-tuned from, or zero. An input is *active* if it differs from the base, or if the job's mask says so.
 //
 // Every method reduces to a sum of weight * value terms, divided by an integer. exact.cpp evaluates that fraction with
 // big integers. vector_methods.hpp has the same methods for whole vectors, and falls back to these definitions.
@@ -93,8 +96,11 @@ struct Fraction {
     int64_t divisor;
 };
 
-// Rewrites the terms of the inputs that count into the numerator of the method's result. `count` must be positive, and
-// `terms` must have space for count + 1 entries.
+// Rewrites `terms` into the numerator of the method's result. On entry, they are the active inputs, or all inputs if
+// `uses_all_inputs`. `count` must be positive, and `terms` must have space for count + 1 entries.
+//
+// SUM is base + sum(w * (x - base)) / divisor, so its numerator is sum(w * x) + (divisor - sum(w)) * base. The other
+// methods are the weighted mean of the terms that they keep.
 static inline Fraction apply_method(const CombineJob& job, Term* terms, int count, double base) {
     switch (job.method) {
         case SUM: terms[count] = {job.divisor - total_weight(terms, count), base}; return {count + 1, job.divisor};

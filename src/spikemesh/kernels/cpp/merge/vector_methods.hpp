@@ -1,6 +1,15 @@
-// The merge methods of methods.hpp, for one vector of coordinates at a time. Start with `merge_vector`, at the end.
+// The methods by which `combine` merges checkpoint tensors, for one SIMD vector of coordinates at a time. combine.cpp
+// calls `merge_vector`, at the end, for what fast_path.hpp cannot handle. methods.hpp has the scalar definitions.
 //
-// Most means and sums are handled by fast_path.hpp. The rest are processed one vector at a time, in up to three tiers:
+// A *coordinate* is an element's index, and each input has an integer *weight*. The *base* is the tensor that the
+// inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there, or if
+// the job's `mask` is set there.
+//
+// Doubles and Longs are vectors of double and int64. A comparison of vectors gives a mask, which is -1 in each lane
+// (element) where it is true and 0 elsewhere. Subtracting a mask therefore counts.
+//
+// A method deactivates some inputs and takes a weighted sum of the rest. The sum must be exact, which takes up to three
+// tiers. A `Sum` is high + low, with the total weight in `total`, and a nonzero `inexact` where it has lost bits.
 //   1. Sum in one double, as long as that is exact. Almost all coordinates end here.
 //   2. Sum in an exact pair of doubles. The quotient is *rounded to odd* (to the neighboring double whose last bit is
 //      1, unless it is exact), which makes the later rounding to the output dtype correct.
@@ -32,13 +41,13 @@ struct Lanes {
     Doubles values[kMaxInputs];
     Longs active[kMaxInputs];
     Doubles base;
-    Longs masked, any_active;
-    Longs nonfinite;    // an input or the base is NaN or infinite, so the result is ignored
-    Longs underflowed;  // the exact result is nonzero but rounds to zero as a double
+    Longs masked, any_active;  // the job's `mask` is set; some input is active
+    Longs nonfinite;           // an input or the base is NaN or infinite, so the result is ignored
+    Longs underflowed;         // the exact result is nonzero but rounds to zero as a double
 };
 
-// Deactivates the num_trimmed() lowest and highest active values. Ties are broken by weight, so the order of the inputs
-// does not matter.
+// Deactivates the lowest and the highest quarter (`num_trimmed`) of the active values, one from each end per round.
+// Ties are broken by weight, so the order of the inputs does not matter.
 static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
     Longs num_active{};
     for (int i = 0; i < num_inputs; ++i) num_active -= lanes.active[i];
@@ -48,7 +57,7 @@ static void trim_extremes(Lanes& lanes, const double* weights, int num_inputs) {
         num_to_trim[l] = num_trimmed(static_cast<int>(num_active[l]));
         rounds = num_to_trim[l] > rounds ? static_cast<int>(num_to_trim[l]) : rounds;
     }
-    constexpr double kSides[] = {1.0, -1.0};
+    constexpr double kSides[] = {1.0, -1.0};  // the minimum of -x is the maximum of x
     for (int round = 0; round < rounds; ++round)
         for (const double side : kSides) {
             Doubles best = splat(INFINITY);
@@ -80,7 +89,8 @@ static Longs elect_sign(Lanes& lanes, const double* weights, int num_inputs) {
     return sum.inexact != 0.0;
 }
 
-// Returns the active value furthest from the base. Ties go to the larger value. TwoSum makes the distances exact.
+// Returns the active value furthest from the base. Ties go to the larger value. `two_sum` adds in place and returns the
+// rounding error, so each distance is exactly distance + error. The best one so far is high + low.
 static Doubles select_max_magnitude(const Lanes& lanes, int num_inputs) {
     Doubles high = splat(-1.0), low{}, result = lanes.base;
     for (int i = 0; i < num_inputs; ++i) {
@@ -99,7 +109,8 @@ static Doubles select_max_magnitude(const Lanes& lanes, int num_inputs) {
     return result;
 }
 
-// Returns the method's weighted sum over the inputs that are still active, and sets its denominator.
+// Returns the numerator of the method's result, and sets its denominator. A mean is sum(w * x) / sum(w). SUM is base +
+// sum(w * (x - base)) / divisor, whose numerator is sum(w * x) + (divisor - sum(w)) * base.
 template <int tier>
 INLINE Sum sum_selected(const CombineJob& job, const Lanes& lanes, const double* weights, int num_inputs,
                         Doubles& denominator) {
@@ -142,6 +153,8 @@ static Doubles merge_with_pairs(const CombineJob& job, Lanes& lanes, const doubl
     return result;
 }
 
+// Returns doubles that round to the output dtype as the exact results would. A float64 output skips tier 2, because
+// rounding to odd is only correct if a narrower rounding follows.
 INLINE Doubles merge_vector(const CombineJob& job, Lanes& lanes, const double* weights, int num_inputs) {
     if (job.method == MAX_MAGNITUDE) return select_max_magnitude(lanes, num_inputs);
     Longs uncertain{};

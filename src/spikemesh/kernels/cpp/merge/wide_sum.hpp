@@ -1,4 +1,5 @@
-// A big-integer accumulator that sums products of doubles and integers exactly and rounds only once, at the end.
+// A big integer that sums products of doubles and integers exactly, and rounds only once, at the end. The checkpoint
+// merge (exact.cpp) uses it for the weighted sums that doubles cannot hold.
 #pragma once
 #include <cmath>
 #include <cstdint>
@@ -34,6 +35,8 @@ public:
     void add(const uint64_t* limbs, int count, int exponent, bool negative) {
         const int limb = (exponent - scale_) / 64;
         const int bit = (exponent - scale_) % 64;
+        // In two's complement, subtracting means adding the flipped bits and 1. `part` is the addend, shifted into
+        // place.
         uint64_t carry = negative;
         uint64_t previous_word = 0;
         const uint64_t flip = negative ? ~uint64_t{0} : 0;
@@ -95,6 +98,7 @@ private:
         int num_dropped = length - 53;                                 // bits below the significand
         if (scale + num_dropped < -1074) num_dropped = -1074 - scale;  // subnormals have fewer significand bits
         uint64_t significand = bits_at(limbs, size, num_dropped);
+        // `half` is the highest dropped bit, and `sticky` says whether anything below it is nonzero.
         bool half = false;
         bool sticky = has_remainder;
         if (num_dropped > 0) {

@@ -1,5 +1,8 @@
-// Python bindings of the causal convolution. The arrays hold the channels one after another, each as conv.hpp
-// describes.
+// Python bindings of the depthwise causal convolution, y[d, t] = sum over the taps k of weight[d, k] * x[d, t - k].
+// They check the array sizes, and split the channels over threads. kernels/spiking/conv.py wraps them.
+//
+// The arrays are flat: x [D, K - 1 + L, B], weight [D, K] and y [D, L, B], for D channels, K taps, L tokens and B
+// sequences. x starts with the K - 1 earlier tokens.
 #include <algorithm>
 
 #include "../arrays.hpp"

@@ -1,5 +1,11 @@
 // Python bindings of the copy head, a layer that predicts the next byte from earlier occurrences (matches) of the most
-// recent bytes. copy_head.hpp describes the parameters.
+// recent bytes. kernels/spiking/copy_head.py wraps them. A match of n bytes that lies d tokens back has the score
+// weight[n] * decay[d - 1], and
+//
+//     logit[x] = gain * (total score of the matches followed by byte x) / (prior + total score of all matches)
+//
+// The kernels handle one sequence at a time. They read their scratch buffer `match_lengths` 8 bytes at a time, so it
+// has 8 spare bytes.
 //
 // Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch.
 #include <algorithm>
@@ -20,8 +26,8 @@ CopyHead make_copy_head(const In<float>& weight, const In<float>& decay, float p
     return {max_match, static_cast<int64_t>(decay.size()), weight.data(), decay.data(), prior, gain};
 }
 
-// Validates `tokens` [T, B] and stores each sequence in reverse order. Negative tokens are padding and may appear only
-// at the start of a sequence.
+// Validates `tokens` [T, B] and stores each sequence newest first, as the kernels expect. Negative tokens are padding
+// and may appear only at the start of a sequence.
 class Histories {
 public:
     Histories(const In<int64_t>& tokens, int64_t batch_size, int64_t num_steps)

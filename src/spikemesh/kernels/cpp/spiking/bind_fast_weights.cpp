@@ -1,5 +1,9 @@
-// Python bindings of the fast-weight kernels. Fast weights are an associative memory that is updated at every token and
-// consists of independent *heads*. fast_weights.hpp describes the arrays.
+// Python bindings of the fast weights, an associative memory that is updated at every token and consists of independent
+// *heads*. They check the array sizes, and split the heads over threads. kernels/spiking/fast_weights.py wraps them.
+//
+// The arrays are flat: inputs x [L, B, H, 97], outputs y [L, B, H, 32] and states [B, H, kHeadStateSize], for L tokens,
+// B sequences and H heads. The kernels treat each of the B * H heads alike. `state` is advanced in place, and
+// `grad_state` turns from the gradient of the final state into the gradient of the initial state.
 #include "../arrays.hpp"
 #include "../bindings.hpp"
 #include "../dispatch.hpp"

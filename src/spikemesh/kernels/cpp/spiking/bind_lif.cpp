@@ -1,4 +1,8 @@
-// Python bindings of the leaky integrate-and-fire (LIF) kernels. lif.hpp describes the arguments.
+// Python bindings of the leaky integrate-and-fire (LIF) kernels, which kernels/spiking/lif.py wraps. They check the
+// array sizes, and split the work over threads.
+//
+// x holds the input currents and y the events, for all tokens. v0 and v are the initial and final potentials, and
+// `leak` and `threshold` have one value per neuron. An event is `unit` times an integer from 1 to `max_event`.
 //
 // Arrays are flat. They are stored either *time-major*, as [L, B, N], or *feature-major*, as [N, L, B], for L tokens, B
 // sequences and N neurons. A *lane* is one neuron in one sequence. The lanes are split into *parts*, which run in
@@ -19,7 +23,7 @@ namespace spikemesh {
 namespace {
 
 constexpr int64_t kMaxParts = 16;
-constexpr int64_t kPartSteps = 1 << 15;  // minimum lanes * steps per part
+constexpr int64_t kPartSteps = 1 << 15;  // minimum lanes * tokens per part
 
 using OptionalIn = std::optional<In<float>>;
 using OptionalOut = std::optional<Out<float>>;

@@ -1,4 +1,5 @@
-// Python bindings of the C runtime (runtime/spikemesh.h). lm/inference/runtime.py documents the methods.
+// Python bindings of the C runtime (runtime/spikemesh.h), which runs the spiking model one byte at a time.
+// lm/inference/runtime.py wraps them. A `Session` is one open model with the neuron state of one text.
 #include <algorithm>
 
 #include "../arrays.hpp"
@@ -44,6 +45,7 @@ public:
 
     void reset() { runtime_.reset(get_model()); }
 
+    // Steps through `text`, and writes the logits [256] of the byte after it.
     void feed(nb::bytes text, bool is_generated, Out<float> logits) {
         const auto* bytes = static_cast<const uint8_t*>(text.data());
         const size_t size = text.size();
@@ -55,6 +57,7 @@ public:
         });
     }
 
+    // Steps through `text`, and returns its total cross-entropy loss in nats.
     double score(nb::bytes text) {
         const auto* bytes = static_cast<const uint8_t*>(text.data());
         const size_t size = text.size();
@@ -85,6 +88,7 @@ public:
         return fields;
     }
 
+    // A population is one layer of neurons, and an event is a spike. `get_events` returns one byte per neuron.
     uint64_t count_events(int population) const { return runtime_.get_population(get_model(), population).num_events; }
 
     nb::bytes get_events(int population) const {
@@ -92,6 +96,7 @@ public:
         return nb::bytes(neurons.events, static_cast<size_t>(neurons.num_neurons));
     }
 
+    // Writes, for each age, what the copy head has just added to the logit of the byte that was read that long ago.
     void get_copy_logits(Out<float> by_age) const {
         const sm_model* model = get_model();
         const int num_ages = static_cast<int>(std::min<size_t>(by_age.size(), INT32_MAX));

@@ -1,5 +1,8 @@
-// The causal convolution of one channel (see conv.hpp). Each tap is one pass over a channel that stays in L1 cache,
-// whereas torch would take one pass over main memory per tap.
+// The causal convolution of one channel: y[t] = sum over the K taps k of weight[k] * x[t - k]. y is [L tokens, B
+// batch], and x is [K - 1 + L, B], because it starts with the K - 1 earlier tokens.
+//
+// Each tap is one pass over a channel that stays in L1 cache, whereas torch would take one pass over main memory per
+// tap.
 #include "conv.hpp"
 #include "vectors.hpp"
 

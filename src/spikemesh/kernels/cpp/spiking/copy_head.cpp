@@ -2,7 +2,10 @@
 //
 // The copy head finds *matches*: earlier positions where the text ended in the same bytes as it does now. Each match
 // has a weight that depends on its length and distance, and raises the logit of the byte that followed it.
-// match_lengths[d - 1] is the number of matching bytes at the position d tokens back.
+// match_lengths[d - 1] is the number of matching bytes at the position d tokens back, capped at `max_match`. The weight
+// of that match is weight[length] * decay[d - 1], and `span` is the largest d.
+//
+// Tokens are stored newest first. The byte that followed the match at distance d is therefore latest[d - 1].
 #include "copy_head.hpp"
 
 #include <cstring>
@@ -31,6 +34,7 @@ INLINE void for_each_match(const uint8_t* match_lengths, int64_t num_distances, 
     for (int64_t start = 0; start < num_distances; start += 8) {
         uint64_t word = 0;
         std::memcpy(&word, match_lengths + start, 8);
+        // ctz & 56 rounds down to a multiple of 8, so each pass clears the lowest nonzero byte.
         for (; word; word &= ~(uint64_t{255} << (__builtin_ctzll(word) & 56))) {
             const int64_t i = start + __builtin_ctzll(word) / 8;
             if (i < num_distances) visit(i);

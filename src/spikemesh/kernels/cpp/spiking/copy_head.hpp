@@ -39,7 +39,8 @@ struct CopyHeadGradients {
 };
 
 // copy_head_forward writes the logits `out` [num_steps, 256], with `stride` floats between rows. copy_head_backward
-// reads `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes.
+// reads `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes, because it is read 8 bytes at a
+// time. The macro declares both kernels once per instruction set.
 #define SPIKEMESH_DECLARE(isa)                                                                                         \
     namespace isa {                                                                                                    \
     void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride,         \

@@ -1,8 +1,14 @@
 // Training kernels of the fast weights, an associative memory that is updated at every token (see fast_weights.hpp).
 //
-// Each *head* of the memory stores one *row* of 32 values for each of 64 keys. At each token, the highest-scoring key
-// in each of eight groups *wins*. The *error* is the 32 input values minus the mean row of the previous token's
-// winners. The head adds a fraction of the error to those rows, and then reads the rows of the current winners.
+// Each *head* of the memory stores one *row* of 32 values for each of 64 keys. Its input x [97] at a token is a score
+// per key, 32 values and a gate. The highest-scoring key in each of eight groups *wins*:
+//
+//     error = value[t] - mean(rows[winners[t - 1]])
+//     rows[winners[t - 1]] = kRowDecay * rows[winners[t - 1]] + error / (1 + (1 + gate[t])^2)
+//     y[t] = 2 * mean(rows[winners[t]])
+//
+// A head's state is its rows [64, 32], followed by the 0/1 flags `won` [64] of the latest winners, which start at zero.
+// x is [L tokens, heads, 97] and y is [L, heads, 32].
 //
 // The file is compiled once per instruction set, without fused multiply-add.
 #include "fast_weights.hpp"
@@ -24,6 +30,7 @@ struct Winners {
 INLINE int argmax8(const float* x) {
 #if defined(__AVX2__)
     const __m256 values = _mm256_loadu_ps(x);
+    // Swapping halves, then pairs (0x4E), then neighbors (0xB1) spreads the maximum to all lanes.
     __m256 maximum = _mm256_max_ps(values, _mm256_permute2f128_ps(values, values, 1));
     maximum = _mm256_max_ps(maximum, _mm256_shuffle_ps(maximum, maximum, 0x4E));
     maximum = _mm256_max_ps(maximum, _mm256_shuffle_ps(maximum, maximum, 0xB1));
@@ -142,9 +149,15 @@ void fast_weights_forward(const FastWeightsShape& shape, int64_t head, const flo
     }
 }
 
-// Replays the forward pass, then visits the tokens in reverse. Each key has a 0/1 flag that says whether it won, and
-// every flag gets a gradient, even if it is 0. A flag controls both reading and writing the key's row, so each step
-// takes two dot products for each of the 64 keys.
+// Replays the forward pass, then visits the tokens in reverse, and restores the rows as it goes. `grad_state` holds the
+// gradient of the final state on entry, and the gradient of the initial state on return.
+//
+// Choosing a winner is not differentiable, so `grad_x` gets the gradient of each key's 0/1 flag in place of its
+// score's, even if the flag is 0. The flag at token t selects the key's row for y[t], and for the error and the write
+// at t + 1:
+//
+//     grad_read = (2 * grad_y[t] - grad_error[t + 1]) / 8
+//     grad_flag[key] = dot(rows[key], grad_read) + dot(grad_rows[key], update[t + 1]), where update = strength * error
 void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const float* x, const float* initial_state,
                            const float* grad_y, float* grad_state, float* grad_x, float* scratch) {
     float* rows = scratch;
@@ -185,6 +198,7 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
             std::memset(grad_won, 0, kNumKeys * sizeof(float));
             return;
         }
+        // Backpropagate through this token's write, to its values and its gate.
         const float gate = x_t[kNumKeys + kHeadDim];
         const float strength = write_strength(gate);
         float grad_update[kHeadDim], grad_strength[kHeadDim];
@@ -202,6 +216,7 @@ void fast_weights_backward(const FastWeightsShape& shape, int64_t head, const fl
             std::memcpy(rows + written_keys.keys[g] * kHeadDim, step.rows + g * kHeadDim, kHeadDim * sizeof(float));
     }
     if (shape.num_steps == 0) return;
+    // The flags of the initial state selected the rows of the first write.
     dot_rows(grad_rows, update, rows, grad_read, grad_won);
     update_row_gradients(first, grad_read, kRowDecay, grad_rows);
 }

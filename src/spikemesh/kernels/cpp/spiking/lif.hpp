@@ -1,9 +1,17 @@
-// Forward and backward passes of leaky integrate-and-fire (LIF) neurons over a sequence. At each step, the potential
-// becomes leak * v + x. If it reaches the threshold, the neuron sends an event and resets to zero.
-// lm/layers/functional.py has the equations of the event and of the gradients.
+// CPU training kernels of leaky integrate-and-fire (LIF) neurons over a sequence. bind_lif.cpp calls them from several
+// threads, each with its own range of lanes. At each step (token) t, a neuron with the input current x computes:
+//
+//     u[t] = leak * v[t-1] + x[t]
+//     y[t] = unit * min(1 + floor((u[t] - threshold) / unit), max_event) if u[t] >= threshold else 0
+//     v[t] = 0 if y[t] else u[t]
+//
+// y is the *event* that it sends, and u and v are its potential before and after the reset. The forward pass stores no
+// u, so the backward pass takes the same inputs and recomputes u into scratch memory. An event is a step function of u,
+// so the backward pass uses a smooth *surrogate* gradient, the derivative of an arctangent.
 //
 // A *lane* is one neuron in one batch row. A lane's steps depend on each other, so the kernels vectorize across lanes.
-// There are two memory layouts:
+// There are two memory layouts, and each has its own kernels, so that no caller has to transpose. Time-major is torch's
+// usual layout. Feature-major suits the block-sparse layers, in which each group of neurons is then one matrix.
 // - Time-major, [L, B, N] (lif_time_major.cpp): lane = row * N + neuron, and the lanes of a step are contiguous. The
 //   kernels take one *block* of lanes at a time through all steps. The block's state stays in L1 cache, and each step
 //   reads one long run of memory.
@@ -29,37 +37,40 @@ struct EventScale {
     float unit;
 };
 
-// Arguments of the forward pass. If `v0` is null, the potentials start at zero.
+// The shapes below are time-major. In the feature-major layout, N comes first.
 struct LifForward {
     LifShape shape;
     EventScale scale;
+    // Currents [L, B, N], initial potentials [B, N] or null for zeros, and two parameters [N].
     const float *x, *v0, *leak, *threshold;
-    float *y, *v;
+    float *y, *v;  // outputs: events [L, B, N] and final potentials [B, N]
 };
 
+// A gradient has the shape of the array that it is named after.
 struct LifBackward {
     LifShape shape;
     EventScale scale;
-    float surrogate_slope;
+    float surrogate_slope;  // larger values make the surrogate gradient higher and narrower
     const float *x, *v0, *leak, *threshold;
-    const float *grad_y, *grad_v;  // grad_v may be null
-    float *grad_x, *grad_v0;       // grad_v0 may be null
+    const float *grad_y, *grad_v;  // grad_v may be null for zeros
+    float *grad_x, *grad_v0;       // outputs; grad_v0 may be null
 };
 
-constexpr int64_t kMaxTileLanes = 64;
+constexpr int64_t kMaxTileLanes = 64;  // four vectors of 16 floats, with AVX-512
 
 // Lanes per block in the time-major layout. One step of a block is 1 KiB, which is long enough for efficient memory
 // reads, and eight steps fit in L1 cache.
 constexpr int64_t kBlockLanes = 256;
 
-// Returns the number of scratch floats for one call. Time-major kernels store a block's steps and state. Feature-major
-// kernels store a tile's potentials, and copies of data that does not fill whole vectors.
+// Returns the number of scratch floats for one call. A tile needs 3 arrays [L, lanes]: u, and copies of x and grad_y in
+// case its lanes do not fill whole vectors. A block needs u [L, lanes], and 7 arrays [lanes] for its parameters, state
+// and gradients (`Block` in lif_time_major.cpp).
 INLINE int64_t lif_scratch_size(int64_t num_steps, bool feature_major) {
     return feature_major ? 3 * kMaxTileLanes * num_steps : (num_steps + 7) * kBlockLanes;
 }
 
-// The range [first, last) counts lanes in the time-major kernels and neurons in the feature-major kernels. The backward
-// kernels add to `grad_leak` and `grad_threshold`, both [N].
+// Declares the kernels once per instruction set. The range [first, last) counts lanes in the time-major kernels and
+// neurons in the feature-major kernels. The backward kernels add to `grad_leak` and `grad_threshold`, both [N].
 #define SPIKEMESH_DECLARE(isa)                                                                           \
     namespace isa {                                                                                      \
     void lif_forward_time_major(const LifForward& job, int64_t first, int64_t last, float* scratch);     \

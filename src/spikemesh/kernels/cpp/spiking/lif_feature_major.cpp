@@ -1,7 +1,17 @@
-// Leaky integrate-and-fire (LIF) kernels for arrays stored as [N neurons, L steps, B batch rows] (see lif.hpp).
+// Training kernels of leaky integrate-and-fire (LIF) neurons, for arrays stored as [N neurons, L steps, B batch rows].
+// Start with `forward` and `backward`. Their `job` holds the arrays (see lif.hpp), and [first, last) are neurons.
 //
-// A *lane* is one neuron in one batch row. The kernels take one *tile* of consecutive lanes at a time through all
-// steps.
+// At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
+// resets to 0. Otherwise v = u. The backward pass first recomputes u, and then walks back through the steps.
+//
+// A *lane* is one neuron in one batch row: lane = neuron * B + row. Steps depend on each other, so a SIMD vector
+// (Floats) holds kVecSize lanes. The kernels take one *tile* of four vectors through all steps, with its state in
+// registers. At one step, only the B lanes of a neuron are adjacent in memory. A vector is therefore loaded from one
+// address if B is a multiple of kVecSize, from two if B is a multiple of half that, and otherwise from a copy of the
+// tile.
+//
+// With `streaming`, outputs that are larger than the cache bypass it. `firing` selects binary or graded events at
+// compile time.
 //
 // The file is compiled once per instruction set. Like torch, it uses fused multiply-add where the CPU has it. Rounding
 // like torch matters, because the last bit of a potential can decide whether a neuron fires.
@@ -72,6 +82,7 @@ INLINE void reduce_to_neurons(const LifShape& shape, const Tile& tile, const Flo
     });
 }
 
+// Loads the tile's part of an array with one float per lane. Null `data` and unused lanes give zeros.
 INLINE void load_lanes(const Tile& tile, const float* data, Floats* out) {
     if (data && tile.count == kTileLanes) {
         std::memcpy(out, data + tile.lane, kTileLanes * sizeof(float));
@@ -172,6 +183,7 @@ static void copy_run_dynamic(int64_t count, const float* from, int64_t from_step
         for (int64_t l = 0; l < count; ++l) to[t * to_step + l] = from[t * from_step + l];
 }
 
+// Copies the tile from `data` [N, L, B] to `scratch` [L, kTileLanes]. `scatter` copies it back.
 static void gather(const LifShape& shape, const Tile& tile, const float* data, float* scratch) {
     const int64_t num_steps = shape.num_steps;
     if (tile.count < kTileLanes) std::memset(scratch, 0, static_cast<size_t>(num_steps * kTileLanes) * sizeof(float));
@@ -257,7 +269,7 @@ struct Sums {
 };
 
 // Manual prefetching is needed, because more neurons are read in parallel than the hardware prefetcher can track.
-constexpr int64_t kPrefetchDistance = 256;
+constexpr int64_t kPrefetchDistance = 256;  // in floats
 
 // Recomputes the potentials u[t] of two vectors, starting at vector `first`. The forward pass does not store them.
 template <int parts>
@@ -274,8 +286,8 @@ INLINE void recompute(const NeuronParams& neurons, int first, int64_t num_steps,
         }
 }
 
-// Backpropagates two vectors through time. `grad_v` holds the gradient of the final potential on entry, and that of the
-// initial potential on return.
+// Backpropagates two vectors through time. `grad_v` holds the gradient of the final potential on entry, and the
+// gradient of the initial potential on return. The local `leak` and `threshold` sum the gradients of these parameters.
 template <Firing firing, bool streaming, int parts>
 INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_steps, const Surrogate& surrogate,
                           const float* potentials, const Floats* v0, const TileView<const float, parts>& grad_y,
@@ -295,6 +307,7 @@ INLINE void backward_pair(const NeuronParams& neurons, int first, int64_t num_st
     step(num_steps - 1, BoolTag<true>{});
     for (int64_t t = num_steps - 2; t >= 0; --t) step(t, BoolTag<false>{});
     for (int i = 0; i < kPair; ++i) {
+        // u[0] = leak * v0 + x[0], which gives the gradient of v0 and one more term for the leak.
         grad_v[first + i] = neurons.leak[first + i] * grad[i];
         sums.leak[first + i] = leak[i] + grad[i] * v0[first + i];
         sums.threshold[first + i] = threshold[i];

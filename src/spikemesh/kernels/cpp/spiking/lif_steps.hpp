@@ -1,5 +1,8 @@
-// Single steps of leaky integrate-and-fire (LIF) neurons on one SIMD vector, shared by the kernels for both memory
-// layouts (see lif.hpp). `u` is the membrane potential before the reset.
+// Single steps of leaky integrate-and-fire (LIF) neurons, shared by lif_time_major.cpp and lif_feature_major.cpp.
+// Floats is a SIMD vector with one neuron per lane, and a *job* is the struct of a kernel's arguments.
+//
+// At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
+// resets to 0. Otherwise v = u. A *graded* event is unit * min(1 + floor((u - threshold) / unit), max_event).
 #pragma once
 #include "lif.hpp"
 #include "vectors.hpp"
@@ -39,8 +42,9 @@ INLINE Floats compute_event(Floats u, Floats threshold, EventScale scale) {
 // Returns x, with zeros in the lanes that fired.
 INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) { return u >= threshold ? Floats{} : x; }
 
-// The arctangent surrogate gradient. Events grow while u - threshold is between 0 and `span`. With a = surrogate_slope
-// and d as the distance from that interval:
+// An event is a step function of u, so training uses a smooth *surrogate* gradient, the derivative of an arctangent.
+// Events grow while u - threshold is between 0 and `span`. With a = surrogate_slope and d as the distance from that
+// interval:
 //
 //     d event / du = (a / 2) / (1 + (pi / 2 * a * d / unit)**2) = 1 / (floor + (slope * d)**2)
 struct Surrogate {
@@ -53,7 +57,9 @@ INLINE Surrogate make_surrogate(float surrogate_slope, EventScale scale) {
     return {splat(slope), splat(2 / surrogate_slope), splat(span)};
 }
 
-// Backpropagates through one token.
+// Backpropagates through one token. No gradient flows through the decision to reset:
+//
+//     grad_x[t] = grad_y[t] * (d event / du) + (0 if the neuron fired else leak * grad_x[t + 1])
 //
 // `grad_y` is the gradient of the events. On entry, `grad` is the gradient of the next token's input current. For the
 // `last` token, it is the gradient of the final potential instead. On return, `grad` is the gradient of this token's
@@ -71,8 +77,9 @@ INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold
     grad = last ? grad_y + carried : grad_y + leak * carried;
 }
 
-// Returns whether to write `out` with non-temporal stores. That pays off only if the output is larger than the cache
-// and each run of `run_length` floats covers whole cache lines. Streaming half a line is slower than a normal store.
+// Returns whether to write `out` with *streaming* stores, which bypass the cache. That pays off only if the output is
+// larger than the cache, and if each contiguous run of `run_length` floats covers whole cache lines. Streaming half a
+// line is slower than a normal store.
 INLINE bool should_stream(const LifShape& shape, int64_t run_length, const float* out) {
     constexpr int64_t line = 64;  // bytes
     constexpr int64_t min_bytes = 32 << 20;

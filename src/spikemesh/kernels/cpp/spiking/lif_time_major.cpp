@@ -1,7 +1,15 @@
-// Leaky integrate-and-fire (LIF) kernels for arrays stored as [L steps, B batch rows, N neurons] (see lif.hpp).
+// Training kernels of leaky integrate-and-fire (LIF) neurons, for arrays stored as [L steps, B batch rows, N neurons].
+// Start with `forward` and `backward`. Their `job` holds the arrays (see lif.hpp), and [first, last) are lanes.
 //
-// A *lane* is one neuron in one batch row. The kernels take one *block* of consecutive lanes at a time through all
-// steps.
+// At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
+// resets to 0. Otherwise v = u. The backward pass first recomputes u, and then walks back through the steps.
+//
+// A *lane* is one neuron in one batch row: lane = row * N + neuron. Steps depend on each other, so a SIMD vector
+// (Floats) holds kVecSize lanes. The kernels take one *block* of 256 consecutive lanes through all steps, so that its
+// state stays in L1 cache.
+//
+// With `streaming`, outputs that are larger than the cache bypass it. `firing` selects binary or graded events at
+// compile time.
 //
 // The file is compiled once per instruction set. Like torch, it uses fused multiply-add where the CPU has it. Rounding
 // like torch matters, because the last bit of a potential can decide whether a neuron fires.
@@ -10,7 +18,8 @@
 
 namespace spikemesh::ISA {
 
-// Scratch memory of one block of lanes. `steps` is [L, lanes], and every other array has one float per lane.
+// Scratch memory of one block of lanes. `steps` [L, lanes] holds u, which the backward pass overwrites with grad_x.
+// Every other array has one float per lane. `v` and `grad` carry the potential and grad_x from one step to the next.
 struct Block {
     float *leak, *threshold, *v, *grad, *grad_leak, *grad_threshold, *zeros, *steps;
 
@@ -87,7 +96,7 @@ INLINE void for_each_step_group(int64_t num_steps, const Visit& visit) {
 // before it moves to the next step, because memory delivers a few long runs much faster than many scattered lines.
 struct Prefetcher {
     const float* address;
-    int64_t step, offset = 0;
+    int64_t step, offset = 0;  // in floats: the stride between steps, and the position within the current step
 
     // Prefetches as many cache lines as `vectors` vectors occupy over `steps` steps.
     template <int vectors, int steps>
@@ -246,6 +255,7 @@ static void backward(const LifBackward& job, int64_t first, int64_t last, float*
             if (job.grad_v0) copy(block.or_zeros(job.grad_v, lane), num_lanes, job.grad_v0 + lane);
             continue;
         }
+        // u[0] = leak * v0 + x[0], which gives one more term for the leak, and the gradient of v0.
         if (job.v0)
             for (int64_t offset = 0; offset < num_lanes; ++offset)
                 block.grad_leak[offset] += block.grad[offset] * job.v0[lane + offset];

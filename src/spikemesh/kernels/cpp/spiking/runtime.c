@@ -1,9 +1,12 @@
-// Compiles the C runtime for the instruction set ISA, and exports only the table spikemesh_runtime_ISA.
+// Compiles the C inference runtime for the Python module. The build compiles this file once per instruction set, with
+// the macro ISA as generic, avx2 or avx512. The copies would clash in the linker, so SM_API makes their functions
+// static. Each copy exports only a table of them, such as spikemesh_runtime_avx2, and bind_runtime.cpp picks one.
 #define SM_API static
 #include "../../../../../runtime/spikemesh.c"
 
 #include "runtime.h"
 
+// The second macro expands ISA before the first one pastes it.
 #define JOIN(prefix, isa) prefix##isa
 #define TABLE_NAME(isa) JOIN(spikemesh_runtime_, isa)
 

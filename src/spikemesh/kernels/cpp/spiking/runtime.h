@@ -1,4 +1,5 @@
-// The functions of runtime/spikemesh.h as a table, so that one program can hold a copy for each instruction set.
+// The functions of the C inference runtime as a table, so that the Python module can hold a copy for each instruction
+// set. runtime.c fills the tables, and bind_runtime.cpp calls them. A member `name` is the function sm_name.
 #pragma once
 #include "../../../../../runtime/spikemesh.h"
 
@@ -17,6 +18,7 @@ typedef struct {
 #ifdef __cplusplus
 #include "../inline.hpp"
 
+// Makes each table available as spikemesh::<instruction set>::runtime, where DISPATCH(runtime) looks for it.
 #define SPIKEMESH_DECLARE(isa)                                                   \
     extern "C" const RuntimeFunctions spikemesh_runtime_##isa;                   \
     namespace spikemesh::isa {                                                   \

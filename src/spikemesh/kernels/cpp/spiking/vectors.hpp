@@ -1,4 +1,4 @@
-// SIMD helpers for float vectors that fill exactly one register.
+// SIMD helpers of the spiking kernels, for float vectors that fill exactly one register.
 //
 // Loops use kVecSize (floats per register) to decide how much they process at once, so that their running sums stay in
 // registers. The compiler would split a wider vector type and keep its sums on the stack. This header is compiled once
@@ -20,6 +20,7 @@ constexpr int kVecSize = kRegisterBytes / 4;
 typedef float Floats __attribute__((vector_size(4 * kVecSize)));
 typedef int32_t Ints __attribute__((vector_size(4 * kVecSize)));  // also used as masks (all ones means true)
 
+// Copies x to all lanes. Subtracting zero keeps the sign of -0, which adding zero would not.
 INLINE Floats splat(float x) { return x - Floats{}; }
 INLINE Floats load(const float* data) {
     Floats x;
