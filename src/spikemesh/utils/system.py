@@ -137,6 +137,7 @@ def keep_freed_memory(max_block_bytes: int = 1 << 30) -> bool:
     # If malloc gets a block through mmap, freeing the block returns it to the OS. So let malloc use mmap only for
     # huge blocks. If glibc rejects the threshold (above 32 MiB before version 2.35), stop malloc from using mmap.
     avoids_mmap = mallopt(_M_MMAP_THRESHOLD, max_block_bytes) or mallopt(_M_MMAP_MAX, 0)
+    # A trim threshold of -1 stops the heap from shrinking.
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 

@@ -1,7 +1,7 @@
 """The layout of a model's trainable parameters in one flat vector.
 
-`table` maps the model's tensors to coordinates. `chunks` splits the vector into fixed-size blocks, and `merkle`
-combines the hashes of those blocks into one hash. `vector` reads it in pieces.
+`table` maps the model's tensors to coordinates, the indices of the vector. `chunks` splits the vector into fixed-size
+blocks, and `merkle` combines the hashes of those blocks into one hash. `vector` reads the vector in slices.
 
 This package imports nothing else from spikemesh.
 """

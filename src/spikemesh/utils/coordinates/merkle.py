@@ -1,4 +1,7 @@
-"""The root of a Merkle tree over BLAKE3 hashes (Merkle 1987), which identifies a whole list of hashes."""
+"""The root of a Merkle tree over BLAKE3 hashes (Merkle 1987), which identifies a whole list of hashes.
+
+A node hashes its sum of updates block by block. The root of these hashes tells whether two nodes have the same sum.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The tensor table, a list of `TensorSpec`s that lays out a model's trainable parameters in one flat vector.
 
-Tensors are ordered by name, and the elements of each tensor are in row-major order.
+Nodes exchange changes to this vector, and an index into it is a *coordinate*. Tensors are ordered by name, and the
+elements of each tensor are in row-major order. A run's *initial weights file* holds the vector before any training.
 
 A sparse weight matrix has a fixed binary *connectivity mask*. Only the elements where the mask is 1 (the synapses) are
 trainable and appear in the vector. A tensor without a mask appears in full.
@@ -21,7 +22,7 @@ INITIAL_WEIGHTS_KEY = "theta0"
 MASK_PREFIX = "mask."
 """The initial weights file stores the mask of the tensor `name` under the key `MASK_PREFIX + name`."""
 BUFFER_PREFIX = "buffer."
-"""It stores the bytes of the buffer `name` under the key `BUFFER_PREFIX + name`."""
+"""The initial weights file stores the bytes of the buffer `name` under the key `BUFFER_PREFIX + name`."""
 
 BufferDType = Literal[
     "bool",

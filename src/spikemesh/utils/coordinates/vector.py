@@ -1,4 +1,7 @@
-"""Access a flat parameter vector one tile at a time, so that the whole vector need not be in memory."""
+"""Access a flat parameter vector one tile at a time, so that the whole vector need not be in memory.
+
+A *coordinate* is an index into the vector, and a *tile* is a slice of about a million coordinates.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ import numpy.typing as npt
 from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES
 
 TILE_COORDINATES = 16 * CHUNK_COORDINATES
-"""Number of coordinates per tile, which is a whole number of chunks. The last tile may be shorter."""
+"""A tile is a whole number of chunks, the blocks in which nodes sum and store updates. The last tile may be shorter."""
 
 
 class Vector(Protocol):

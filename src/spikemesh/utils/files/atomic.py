@@ -59,6 +59,8 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
             with mark_in_use(temp):
                 for name, data in files.items():
                     write_file_atomic(temp / name, data)
+            # A rename cannot replace a folder that has files. Swap the two if the OS can, or else move the old one
+            # aside first. `finally` puts it back if the second rename fails.
             if not (path.exists() and swap_paths(temp, path)):
                 if path.exists():
                     path.rename(old)

@@ -26,7 +26,7 @@ def check_space(folder: Path, needed_bytes: int) -> None:
 
 def require_memory(needed_bytes: int, what: str) -> None:
     """Raise `SpikemeshError` unless `needed_bytes` of memory are available. `what` names what they are for."""
-    # A container's limit counts cached files as used, so the estimate is too pessimistic to refuse small requests.
+    # The available memory is only an estimate, so a small request is never refused.
     if needed_bytes > MARGIN_BYTES and needed_bytes > (available := available_memory_bytes()):
         raise SpikemeshError(
             f"{what} would take {format_bytes(needed_bytes)} of memory, but only {format_bytes(available)} is "

@@ -1,7 +1,9 @@
 """Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
 
 The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
-This module also tells the name of a Hub dataset from a local path.
+A checkpoint merge can therefore take an id in place of a path, and show the id in its messages. Nothing is downloaded.
+
+This module also tells the name of a Hub dataset from a local path, and checks that a local dataset exists.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ SNAPSHOT = re.compile(
     r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
     r"models--([^/\s]{1,96}?)--([^/\s]{1,96})/snapshots/[0-9a-f]{40}"
 )
-"""Matches a snapshot folder's path within text. Repetitions are bounded, so crafted text cannot make matching slow."""
+"""Matches a snapshot folder's path within text: any parent folders, and then OWNER and NAME as the two groups.
+
+Repetitions are bounded, so crafted text cannot make matching slow.
+"""
 
 
 def resolve_model_path(path: Path) -> Path:

@@ -1,4 +1,9 @@
-"""Advisory file locks that keep two processes from using the same folder, also on network file systems."""
+"""Advisory file locks that keep two processes from using the same folder, also on network file systems.
+
+A node holds `folder_lock` while it runs, and other commands test that with `is_locked`. `mark_in_use` and `is_unused`
+tell a temporary file that is being written from one that a crash left. `find_unsafe_filesystem` detects the file
+systems on which other machines may not see these locks.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ from spikemesh.utils.system import lock_file, read_proc, unlock_file
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
 PROBE_WAITS_S = (0.001, 0.01, 0.05)
+"""The pauses between attempts to lock a folder, in case the holder is only a *probe* by `is_locked`."""
 
 LOCAL_LOCK_OPTIONS = {
     "nfs": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
@@ -132,6 +138,7 @@ def parse_unsafe_filesystem(mounts: str, major: int, minor: int) -> str | None:
     `mounts` is the text of `/proc/self/mountinfo`, and `major` and `minor` are the device's numbers.
     """
     for line in mounts.splitlines():
+        # A line is "id parent major:minor ... - type source options".
         mount, _, filesystem = line.partition(" - ")
         if mount.split()[2] == f"{major}:{minor}":
             kind, _, options = filesystem.split(" ")[:3]

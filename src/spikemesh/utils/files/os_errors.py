@@ -79,7 +79,7 @@ def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
 def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreError:
     """Return the `StoreError` that describes a failed `action` on the database at `path`."""
     extended = getattr(error, "sqlite_errorcode", None) or sqlite3.SQLITE_ERROR
-    code = extended & 0xFF
+    code = extended & 0xFF  # The low byte of an extended result code is its primary code.
     if code == sqlite3.SQLITE_FULL:
         return from_os_error(OSError(errno.ENOSPC, str(error)), action, path)
     if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or extended == sqlite3.SQLITE_IOERR_CORRUPTFS:
@@ -109,6 +109,7 @@ def _probe(database: Path) -> OSError | None:
     probe = database.with_name(database.name + ".probe")
     log = database.with_name(database.name + "-wal")
     try:
+        # SQLite appends to its write-ahead log. Writing at the same offset also runs into a file size limit.
         offset = log.stat().st_size if log.exists() else 0
         fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:

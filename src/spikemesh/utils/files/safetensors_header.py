@@ -29,7 +29,10 @@ MAX_DIMENSIONS = 64
 MAX_TENSOR_BYTES = (1 << 63) - 1
 
 WEIGHT_FORMAT_KEY = "spikemesh.weight_format"
-"""The metadata key that marks a compact spikemesh model file. Its value is "float", "int8" or "int4"."""
+"""The metadata key that marks a *compact* model file, which stores only the nonzero blocks of its sparse matrices.
+
+Its value is "float", "int8" or "int4".
+"""
 SHUFFLE_SEED_NAME = "shuffle_seed"
 """The int64 scalar that records, in a compact file or a state dict, which sparsity pattern the weights belong to."""
 

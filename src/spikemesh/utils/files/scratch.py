@@ -1,4 +1,4 @@
-"""Temporary storage for data that may be too large for memory."""
+"""Temporary storage for data that may be too large for memory, such as a large model's delta or a download."""
 
 from __future__ import annotations
 
