@@ -3,6 +3,9 @@
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects or moderates a run without starting a node.
+
+A *run* is one model that is trained together. A *ticket* is a string that names a run and a way to reach it, and
+usually holds an invite. These functions train the spiking model. For your own model, see `attach`.
 """
 
 from __future__ import annotations
@@ -48,16 +51,16 @@ def create(
     run without it.
 
     Args:
-        folder: The folder for the founder's node. It must be new or empty.
+        folder: The folder for your node, the first of the run. It must be new or empty.
         data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
             start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
             code of Python's standard library.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
-        init_from: An earlier run, the path of one of its restore points, or a model file, which supplies the new run's
-            weights and model config. An earlier run also supplies its node's dataset and options, and the training
-            config unless `preset` is given. It may be one that was trained with `attach`. A model file gets the
-            training config of the built-in preset that is closest to its model.
+        init_from: An earlier run, the path of one of its restore points (older models that its node has kept), or a
+            model file, which supplies the new run's weights and model config. An earlier run also supplies its node's
+            dataset and options, and the training config unless `preset` is given. The earlier run may have been
+            trained with `attach`. A model file gets the training config of the built-in preset closest to its model.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -66,8 +69,9 @@ def create(
             `"train.num_rounds"`.
         buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
-        relay: The run's relays: `"public"` (the default), `"none"`, or URLs separated by commas. Tickets pass them on.
-        public: Whether anybody may contribute as a guest. Your node validates each guest's update before it counts.
+        relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
+            `"none"`, or URLs separated by commas. Tickets pass them on.
+        public: Whether guests (workers without an invite) may train too. Your node tests their updates first.
         eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
 
     Returns:

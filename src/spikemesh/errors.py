@@ -10,7 +10,7 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     ├── Divergence             repeating a checkpoint merge produced a different file
     ├── ModerationError        an admin's command cannot be carried out
     ├── DuplicateKey           another node signs with this node's key
-    ├── UpdateWithheld         a worker's own update failed the self-check
+    ├── UpdateWithheld         a worker's own update looks broken or harmful
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
@@ -22,7 +22,7 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     │   ├── StoreFull          the disk is full
     │   ├── StoreCorrupt       stored data is damaged
     │   ├── StoreBusy          another process is using the folder
-    │   └── BlobMissing        this node does not have the blob
+    │   └── BlobMissing        this node lacks data, such as a delta, that was requested by hash
     └── TransportError         communication with a peer failed
         └── PeerUnreachable    the peer is unavailable for now
             ├── OtherProtocol  the peer uses another version of the protocol
@@ -133,7 +133,7 @@ class StoreBusy(StoreError):
 
 
 class BlobMissing(StoreError):
-    """This node does not have the blob. A peer may have it."""
+    """This node does not have a blob (data such as a delta, stored under its hash). A peer may have it."""
 
 
 class TransportError(SpikemeshError):
@@ -186,7 +186,10 @@ def first_expected_error(error: BaseException) -> BaseException | None:
 
 
 def require_extras(*extras: str, what: str = "this") -> None:
-    """Raise `MissingPackage` unless all packages of these extras are installed. Does not import them."""
+    """Raise `MissingPackage` unless all packages of these extras are installed. Does not import them.
+
+    An *extra* is a group of optional dependencies, as in `pip install ".[train]"`.
+    """
     if packages := missing_packages(*extras):
         raise MissingPackage(packages, what)
 

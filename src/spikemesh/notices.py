@@ -1,7 +1,8 @@
 """`Notice`, the one way in which a node tells its user something, and the codes of all notices.
 
 A notice is either an event, such as a peer that has connected, or a condition that lasts, such as a full disk.
-`swarm/events.py` delivers events, and `run/monitor/health.py` finds the current conditions.
+`swarm/events.py` delivers events, and `run/monitor/health.py` finds the current conditions. A rate limit drops
+events that repeat too often.
 
     >>> notice = Notice.warning(Code.DISK_NEARLY_FULL, "the disk is nearly full", hint="Free some space.", free_bytes=9)
     >>> str(notice)
@@ -28,7 +29,10 @@ SUBJECT_FIELDS = ("peer", "url", "path", "key", "update", "action")
 
 
 class Code(StrEnum):
-    """The kinds of notice. Each is a string, such as `"peer_connected"`, for programs to test."""
+    """The kinds of notice. Each is a string, such as `"peer_connected"`, for programs to test.
+
+    The text of a notice is written where it is created, so search for `Code.NAME` to see when it occurs.
+    """
 
     # Events of starting and stopping
     REQUESTING_RUN = auto()
