@@ -1,7 +1,13 @@
-"""Compare and export the model of a run that is trained through `spikemesh.attach`. This does not need torch.
+"""What is known about a model of `spikemesh.attach` without torch or the model's code. This has three parts:
 
-The trainable parameters and the run's buffers are shared. Large frozen parameters and buffers stay with each worker,
-which saves them in the `local` subfolder of its node's folder. See decision 059.
+- `ModelDescription` checks that a joining worker has the model of the run's genesis (its immutable definition).
+- Helpers read and write the pruning masks and buffers in the initial weights file, and a worker's `local` folder.
+- `export_state_dict` and `export_adapter` write the merged model for `spikemesh export`.
+
+Nodes share the trainable parameters and the run's *buffers*, which are small tensors that are not trained. Large frozen
+parameters and buffers are *local*: each worker saves its own (decision 059). The genesis has only their *fingerprints*,
+in `LocalTensor.identity`. A fingerprint is a shape as JSON, followed by hashes of the values in bf16 and in fp16, all
+separated by spaces. For a tied parameter, `identity` is the name that it is tied to.
 """
 
 from __future__ import annotations
@@ -51,7 +57,7 @@ _ADAPTER_NAME = re.compile(
     r"|(\.lora_(?:embedding_)?[AB]|\.trainable_tokens_delta)\.[^.]+"
     r"|(?<=\.lora_magnitude_vector)\..+"
 )
-"""The part of a parameter's name that PEFT leaves out when it saves an adapter. Group 1 is kept."""
+"""The part of a name that PEFT leaves out when it saves, such as `.default` in `lora_A.default`. Group 1 is kept."""
 
 
 class AttachConfig(BaseConfig, frozen=True, kw_only=True):
@@ -120,7 +126,7 @@ class ModelDescription:
 
 
 def is_same_fingerprint(first: str, second: str) -> bool:
-    """Return whether two tensors have the same shape, and agree in at least one precision."""
+    """Return whether two fingerprints have the same shape, and the same hash in at least one precision."""
     first_shape, *first_hashes = first.split(" ")
     second_shape, *second_hashes = second.split(" ")
     return first_shape == second_shape and not set(first_hashes).isdisjoint(second_hashes)
@@ -134,6 +140,7 @@ def format_names(names: Collection[str]) -> str:
 
 
 def _describe_parameters(tensors: tuple[TensorSpec, ...], local: tuple[LocalTensor, ...]) -> dict[str, str]:
+    """Return a phrase for each parameter, by name. Two models have the same layout if all phrases are equal."""
     frozen = [tensor for tensor in local if tensor.kind in ("frozen", "copy")]
     return {
         **{t.name: f"{'pruned' if t.masked else 'trainable'} with shape {[*t.shape]}" for t in tensors},

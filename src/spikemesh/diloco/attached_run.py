@@ -1,4 +1,8 @@
-"""Start a new run from the weights of a run that trains through `spikemesh.attach`. This does not need torch."""
+"""Start a new run from the weights of a run that trains through `spikemesh.attach`. This does not need torch.
+
+This is `spikemesh init NEW --from OLD` for such a run. The old run's merged weights and buffers become the new run's
+initial ones. The source may also be a *restore point*, a file with an older merged model of that run.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def continue_attached_run(
 
 
 def _copy_local_tensors(old: RunFolder, new: RunFolder) -> None:
+    """Copy what only the worker has: its step count, and the tensors that nodes do not share."""
     for old_path, new_path in ((old.progress_path, new.progress_path), (old.frozen_path, new.frozen_path)):
         if old_path.exists():
             with os_errors("copying", old_path):

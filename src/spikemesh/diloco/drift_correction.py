@@ -1,10 +1,16 @@
-"""Keep a worker whose data differs from overwriting what the other workers have trained.
+"""Keep a worker whose data differs from overwriting what the other workers have trained. Only `attach` uses this.
 
-While others train, all workers cancel their drift (see `outer.disagreement`).
+A worker *disagrees* if the sum of its updates points another way than the sum of the others', and says so in its
+updates. While nobody disagrees, nothing is corrected. Otherwise one of two rules applies:
 
-Once the others have left, nobody would undo its drift. It then trains a *solo round*, which lasts until another worker
-returns, the loop ends, or the round is half as long as the whole run before it. As in federated averaging, the round's
-weight follows its share of the run's steps. A worker that stays alone thus keeps learning, but takes over slowly.
+- While others train, every worker shrinks its updates by its *drift*, the lasting difference between its own updates
+  and the mean update. `outer.disagreement` has the equations.
+- Once the others have left, nobody would undo the remaining worker's drift. That worker then trains a *solo round*,
+  which lasts until another worker returns, the loop ends, or the round is half as long as the whole run before it. As
+  in federated averaging, the update's weight follows the round's share of the run's steps. A worker that stays alone
+  thus keeps learning, but takes over slowly.
+
+The `Learner` calls `correct_local_update` before it compresses a round, and `record_update` afterward.
 """
 
 from __future__ import annotations
@@ -32,7 +38,7 @@ class DriftCorrection:
     """Compares one worker's updates with the others', and limits them while the two point in different directions.
 
     Args:
-        scratch_folder: Where a large drift is kept (see `Scratch`).
+        scratch_folder: Where the drift is kept in a temporary file, if it is large.
     """
 
     def __init__(self, node: Node, outer: OuterOptimizer, scratch_folder: Path) -> None:
@@ -40,7 +46,7 @@ class DriftCorrection:
         self._scratch_folder = scratch_folder
         self._outer = outer
         self._has_warned = False
-        self._had_peers = False  # Whether one was training when the last round ended.
+        self._had_peers = False  # Whether a peer was training when the last round ended.
         self.reset()
 
     def reset(self) -> None:
@@ -95,9 +101,10 @@ class DriftCorrection:
         return any(peer.is_training for peer in self._node.find_members())
 
     def _count_others(self, records: RecordSet) -> int:
+        """Return the number of updates in the model that other workers have trained."""
         return records.num_visible - records.counts.get(self._node.id, 0)
 
-    # --- In jobs
+    # --- In the thread that publishes a round
 
     def correct_local_update(self, records: RecordSet, *, is_solo: bool) -> None:
         """Before `OuterOptimizer.compute_update`, cancel the drift if any worker disagrees with the others.
@@ -141,7 +148,7 @@ class DriftCorrection:
     def _find_arrivals(self, records: RecordSet) -> list[Update] | None:
         """Return what has arrived since the last round, or None if an update was removed, which may be poison."""
         try:
-            if any(self._records.iter_gained(records)):
+            if any(self._records.iter_gained(records)):  # Updates that counted then, and no longer do.
                 return None
             return [record.body for record in records.iter_gained(self._records)]
         except (BlobMissing, StoreCorrupt):  # After a race between sealers, the old history may be gone.

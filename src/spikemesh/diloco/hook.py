@@ -1,7 +1,9 @@
 """The step hook, which connects a training loop to a node. Start with `StepHook.sync`.
 
 The loop calls the hook after each optimizer step. Usually there is nothing to do. Otherwise the hook starts a *job*,
-which rebases the weights, publishes a round, or waits until training may continue. Only one job exists at a time.
+which publishes a round, waits until training may continue, or *rebases*: it adds the other workers' newest updates to
+the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the `Worker` is the
+node's side, whose `rounds` counts rounds and publishes them.
 
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. On a
 GPU, and with `attach`, they run in the background on a copy of the weights. Decisions 050 and 062 have the reasons.
@@ -49,7 +51,8 @@ class StepHook:
     """Rebases a learner's weights and ends its rounds, between the steps of a training loop.
 
     Args:
-        start_job: Starts a job and returns its future. It may use another thread only if the learner has a mirror.
+        start_job: Starts a job and returns its future. It may use another thread only if the learner works on a copy
+            of the weights.
 
     Attributes:
         job: The running job, if any.
@@ -200,7 +203,7 @@ class StepHook:
         start_s = time.monotonic()
         try:
             result = learner.compute_update(ended, rounds.records)
-        except UpdateWithheld as error:
+        except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
@@ -209,7 +212,7 @@ class StepHook:
             await self._worker.call(rounds.publish(result))
             del result
         del ended  # Its copy of the inner optimizer's state would otherwise be kept during a pause.
-        await self._worker.call(rounds.check_for_copy())
+        await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 
         if rounds.is_stopping and learner.round_steps == 0:  # There is nothing new to save.
             return Outcome.STOP
@@ -218,6 +221,7 @@ class StepHook:
         return outcome
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
+        """Rebase onto the latest merged weights. With `discard_changes` or after a rollback, drop local progress."""
         if not (discard_changes or self._rounds.has_new_weights):
             return
         old_rollback_id = self._rounds.rollback_id

@@ -1,4 +1,9 @@
-"""Run the step hook's jobs in the background."""
+"""Run the step hook's jobs in the background.
+
+A *job* is a coroutine that publishes a round, takes in new merged weights, or waits until training may continue. The
+training loop passes `JobThread.start` to its `StepHook`, and can then take further steps while a job runs. Each job
+gets its own event loop in the background thread.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The learner, which turns a model's local training into updates, and brings the merged weights into the model.
 
-Its outer optimizer works in one of two places:
+`StepHook` decides when. At the end of a round it calls `end_round`, starts a *job* (work that may run in another
+thread) that calls `compute_update`, and calls `update_model` when that job is done.
+
+The outer optimizer, which compresses the changes, works in one of two places:
 
 - **On the model itself.** That needs no second copy of the weights, but the training loop has to wait for it.
 - **On a `Mirror`,** which is a float32 copy. The work can then run in a background thread while the loop trains on.
@@ -37,7 +40,7 @@ class RoundSummary(NamedTuple):
     """What only the model knows about a round.
 
     Attributes:
-        max_change: The limit of the self-check. See `OuterOptimizer.compute_update`.
+        max_change: The largest plausible root-mean-square change. The *self-check* withholds a larger update.
         buffers: The encoded values of the buffers that the update carries.
     """
 
@@ -87,7 +90,7 @@ class EndedRound:
     num_tokens: int
     is_last: bool
     solo_weight: float | None
-    """The weight of a solo round (see `drift_correction`), or None for an ordinary round."""
+    """None, except after a *solo round*: a long round that a worker with different data has trained alone."""
     inner_state: Tensors
     """The state of the model's inner optimizer at the end of the round."""
 
@@ -167,10 +170,11 @@ class Learner:
 
     def measure_loss(self, theta: Vector) -> float | None:
         """Return the held-out loss of the weights `theta` [A], or None without held-out data."""
-        # Lending a model that still has borrowed weights would end with those, and they would then count as its own.
+        # A measurement swaps `theta` in and out. After an interrupted swap, it would restore the wrong weights.
         if not self.can_evaluate or not self.is_intact:
             return None
         lend_model = self.outer.use_weights if self.mirror is None else self.mirror.lend
+        # The flag stays set if the measurement raises.
         self.has_evaluation_failed = True
         with lend_model(theta):
             loss = self.model.compute_loss(theta)

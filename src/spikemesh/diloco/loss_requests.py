@@ -1,4 +1,8 @@
-"""Let other threads have a loss measured in the training loop's thread, which alone may touch the model."""
+"""Let other threads have a loss measured in the training loop's thread, which alone may touch the model.
+
+The thread that publishes a round needs losses to check its update, and a sealer needs them to judge a guest's. Such a
+thread calls `ask` with flat weights `theta`, and blocks until the loop calls `answer`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A float32 copy of a model's trainable parameters in main memory, on which jobs work in the background.
+"""A float32 copy of a model's trainable parameters in main memory, on which rounds are published in the background.
 
 The inner optimizer changes the model while the outer optimizer changes the copy. `Mirror.exchange` adds the changes of
 each to the other. The part of a change that is too small for a bf16 or fp16 parameter remains in the copy, where it
@@ -37,7 +37,8 @@ class MirroredModel(Protocol):
     def stash(self) -> None:
         """Save the weights for `unstash`."""
 
-    def unstash(self) -> None: ...
+    def unstash(self) -> None:
+        """Restore the weights that `stash` has saved."""
 
 
 class Mirror:
@@ -73,7 +74,8 @@ class Mirror:
         """Add the model's changes since the last exchange to the copy, and load the result into the model."""
         for name, part in self._parts.items():
             last_seen = self._last_seen[name]
-            # In this order, a weight that only the inner optimizer has changed keeps its value exactly.
+            # copy = (copy - last seen) + model. In this order, a weight that only the inner optimizer has changed keeps
+            # its value exactly.
             part.sub_(last_seen)
             part.add_(read_flat(self._model, name, self._masks))
             last_seen.copy_(part)

@@ -1,4 +1,8 @@
-"""What a run can do with an attached model, whose code only the user's training script has. This needs no torch."""
+"""What a run can do with an attached model, whose code only the user's training script has. This needs no torch.
+
+A node receives all that it knows about its model as a `ModelFunctions`. `ATTACHED_MODEL` cannot evaluate, sample or
+load the model. It has only the rule by which a sealer weights the update of a guest (a worker without an invite).
+"""
 
 from __future__ import annotations
 

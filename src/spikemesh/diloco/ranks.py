@@ -1,4 +1,8 @@
-"""Send commands, tensors and errors between the processes of `torch.distributed`, without pickling."""
+"""Send commands, tensors and errors between the processes of `torch.distributed`, without pickling.
+
+Under `torchrun`, several processes train as one worker, and only rank 0 runs a node. `attach` and the built-in trainer
+use `Ranks` to tell the other ranks what to do, and to send them the merged weights.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ class Ranks:
         return msgspec.msgpack.decode(data.numpy().data, type=kind)
 
     def gather(self, text: str) -> list[str]:
-        """Return the start of each rank's `text`, on all of several ranks."""
+        """Return the first `MAX_GATHERED_BYTES` of each rank's `text` on every rank. This needs at least two ranks."""
         padded = text.encode(errors="replace")[:MAX_GATHERED_BYTES].ljust(MAX_GATHERED_BYTES, b"\0")
         own = torch.frombuffer(bytearray(padded), dtype=torch.uint8)
         parts = [torch.empty_like(own) for _ in range(self.size)]

@@ -1,4 +1,10 @@
-"""The number of steps per round. It is fixed, or grows if publishing is slow, as with `sync_every="auto"`."""
+"""The number of steps per round. It is fixed, or grows if publishing is slow, as with `sync_every="auto"`.
+
+A round is published in the background while the loop trains the next one. The loop has to wait if publishing takes
+longer than the fraction `MAX_LAG` of a round, so within its limits the length is
+
+    num_steps = (publishing time / step time) / MAX_LAG
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,7 @@ HARMLESS_PUBLISHING_S = 0.5
 
 NUM_STEP_TIMES = 49
 NUM_PUBLISHING_TIMES = 3
+"""The medians are taken over this many recent steps and rounds."""
 
 
 class RoundLength:

@@ -1,4 +1,9 @@
-"""Convert tensors of any dtype and layout to the plain arrays that nodes send and save, and compare them."""
+"""Convert tensors of any dtype and layout to the plain arrays that nodes send and save, and compare them.
+
+The buffers and frozen parameters of a user's model may be bf16, quantized or sparse, which NumPy cannot represent.
+`to_array` makes them dense and picks a dtype that loses nothing, and `from_array` and `to_layout` go back. For a tensor
+that is not sent, workers compare a short string of hashes instead, its *fingerprint*.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +68,7 @@ def to_layout(dense: Tensor, like: Tensor) -> Tensor:
         return dense.to_sparse(like.sparse_dim())
     blocksize = None
     if like.layout in (torch.sparse_bsr, torch.sparse_bsc):
+        # The values have the shape [*batch, blocks, block rows, block columns, *dense dimensions].
         end = like.values().dim() - like.dense_dim()
         blocksize = like.values().shape[end - 2 : end]
     return dense.to_sparse(layout=like.layout, blocksize=blocksize, dense_dim=like.dense_dim())
@@ -92,6 +98,7 @@ def compute_fingerprint(values: Tensor) -> str:
     hashes = []
     for version in versions:
         hasher = blake3(positions)
+        # `as_strided` flattens with a stride of 1, which the view as bytes requires.
         if version.numel():
             hasher.update(version.contiguous().as_strided((version.numel(),), (1,)).view(torch.uint8).numpy().data)
         hashes.append(hasher.hexdigest(8))

@@ -1,4 +1,10 @@
-"""Load the run's buffers into the user's model, and find those that training has changed. See decision 059."""
+"""Load the run's buffers into the user's model, and find those that training has changed.
+
+A *buffer* is a tensor that is shared but not trained, such as a BatchNorm statistic or a small frozen parameter. An
+update carries its values, not its changes, and nodes average them (decision 059). `AttachedLocalModel` calls
+`collect_changes` at the end of each round. It calls `load` when training starts or ends, and when training was
+discarded or updates were removed. In between, each worker keeps its own values.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +22,13 @@ from spikemesh.utils.coordinates import BufferSpec, Vector
 
 
 class SharedBuffers:
-    """The model's tensors that are in `Genesis.buffers`. Use it from the user's thread.
+    """The model's tensors that the run shares, which `Genesis.buffers` lists. Use it from the user's thread.
 
-    A tensor that does not fit its entry there is left alone, and `LocalState` warns of it.
+    A tensor with another shape or kind of dtype than the run's is left alone, and `LocalState` warns of it.
 
     Attributes:
-        reset: The reset under which the buffers were last loaded. After a removal, they must be loaded again.
+        reset: The history reset (the admin's latest removal of updates or of a sealer) at the last `load`, or None
+            before the first. When it changes, the buffers may hold removed values and must be loaded again.
     """
 
     def __init__(self, model: AttachedModel, genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> None:
@@ -40,7 +47,7 @@ class SharedBuffers:
         return to_array(self._model.read(spec.name)).astype(spec.numpy_dtype).reshape(-1)
 
     def load(self, replica: Replica) -> None:
-        """Overwrite the model's buffers with those of `replica`."""
+        """Overwrite the model's buffers with those of `replica`, which is the node's current state."""
         if self.reset is None:
             self._report_replaced(replica.buffers)
             self._write(self._initial)
@@ -55,7 +62,7 @@ class SharedBuffers:
             self._unchanged[spec.name] = self._read(spec).tobytes()  # The model may have a lower precision.
 
     def _report_replaced(self, trained: Buffers) -> None:
-        """Name the constants that the user's script has set to other values than the creator's did."""
+        """Warn of the buffers that no update has set, and in which this model differs from the run's creator's."""
         names = []
         for spec in self._list_fitting():
             if spec.name in trained.arrays or self._read(spec).tobytes() == self._initial[spec.name].tobytes():
@@ -71,7 +78,8 @@ class SharedBuffers:
     def collect_changes(self) -> Buffers:
         """Return copies of the buffers that have changed at some time since they were loaded.
 
-        The others are left out, so that values which another worker has published disappear when that is retracted.
+        The others are left out. Otherwise this worker would republish the values that it has loaded, and they would
+        survive a retraction of the update that they came from.
         """
         arrays = {}
         with_nan = set()

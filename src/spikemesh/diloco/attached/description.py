@@ -1,4 +1,10 @@
-"""Describe the user's model and optimizers in the terms of a run's genesis."""
+"""Describe the user's model and optimizers for the genesis, which is a run's immutable definition.
+
+`attach` records the description in a new run, or compares it with an existing run's. Updates change the trainable
+parameters. The other tensors are chosen as the run's *buffers*, whose values nodes send and average, as far as they are
+small enough. What is not sent is recorded only by its *fingerprint*, a string with its shape and hashes, so that
+workers can check that they have the same values.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,11 @@ def describe_model(model: AttachedModel) -> ModelDescription:
 
 
 def _describe_frozen(model: AttachedModel) -> list[LocalTensor]:
-    """Copies of trainable parameters, such as a moving-average teacher or PEFT's unused head, are no base model."""
+    """Fingerprint the frozen parameters, and mark those that equal a trainable one as a "copy".
+
+    A copy, such as a moving-average teacher or PEFT's unused head, is not part of a pretrained base model. A joining
+    worker therefore need not have the same values.
+    """
     tensors = model.tensors
     shapes = {parameter.shape for parameter in tensors.frozen.values()}
     candidates = [name for name, parameter in tensors.trainable.items() if parameter.shape in shapes]
@@ -62,7 +72,7 @@ def _describe_frozen(model: AttachedModel) -> list[LocalTensor]:
 
 
 def _choose_buffers(model: AttachedModel, frozen: Sequence[LocalTensor]) -> tuple[BufferSpec, ...]:
-    """Return the tensors that nodes share besides the trainable ones. Those that are likely to differ come first."""
+    """Choose the buffers within the size limit. Module buffers and copies get room first, as they may change."""
 
     def list_smallest_first(names: Sequence[str]) -> list[BufferSpec]:
         specs = (describe_buffer(name, model.get(name)) for name in names)
@@ -82,7 +92,7 @@ def _choose_buffers(model: AttachedModel, frozen: Sequence[LocalTensor]) -> tupl
 
 
 def describe_transients(model: AttachedModel) -> dict[str, str]:
-    """Return the fingerprints of the non-persistent buffers, except for those that are evidently a neuron's state."""
+    """Return the fingerprints of the non-persistent buffers, by name, except for what looks like neuron state."""
     fingerprints = {}
     for name, buffer in model.tensors.transients.items():
         is_snntorch_neuron = hasattr(buffer.module, "reset_mem")

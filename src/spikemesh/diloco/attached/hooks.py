@@ -1,4 +1,9 @@
-"""Observe `optimizer.step()`, and keep `load_state_dict()` from being published as if it were training."""
+"""The PyTorch hooks through which `attach` follows a training loop that it does not own. There are three kinds:
+
+- Hooks on the attached optimizers report each step.
+- Hooks on the modules copy the weights before a `load_state_dict()`, so that it can be undone at the next step.
+- One global hook on all optimizers notices when the loop continues with a new optimizer.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,7 @@ class Hooks:
         self._step_handles: list[RemovableHandle] = []
         self._num_missed: dict[Optimizer, int] = {}
         """For each attached optimizer, the steps that others have taken on its parameters since its own last step."""
-        self._checked: WeakSet[Optimizer] = WeakSet()
+        self._checked: WeakSet[Optimizer] = WeakSet()  # Those that `_warn_of_unshared` has seen.
         self._observe_optimizers()
         _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
         _ACTIVE_HOOKS.add(self)
@@ -130,7 +135,7 @@ class Hooks:
         self._observe_optimizers()
         self._undo_load()
         if new is self._model.optimizers[-1]:
-            for _ in range(STEPS_TO_REPLACE):
+            for _ in range(STEPS_TO_REPLACE):  # Report the steps that the new optimizer has already taken.
                 self._after_step()
 
 

@@ -1,4 +1,10 @@
-"""Give the learner the user's model: its limits, its buffers and its held-out loss."""
+"""Connect the user's model to the `Learner`, which turns its training into updates.
+
+`AttachedNode` creates one `AttachedLocalModel`, which builds the learner and answers its questions: what the held-out
+loss is, which buffers (shared tensors that are not trained) to publish, and how large a change is plausible. An update
+with a larger change is withheld. The learner works on the *mirror*, a float32 copy of the weights, so that the user's
+loop can train on meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,7 @@ class AttachedLocalModel(LocalModel):
     Attributes:
         learner: The learner of this model.
         node: The node that the model trains for. Replace it if the node restarts with a new key.
-        digest: The digest of the merged model that was last loaded completely.
+        digest: The hash of the merged weights and buffers that were loaded at the start, or by `load_merged_model`.
     """
 
     def __init__(self, model: AttachedModel, session: NodeSession, round_length: RoundLength) -> None:
@@ -79,10 +85,10 @@ class AttachedLocalModel(LocalModel):
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         self._local.check()
-        # The run's limit holds for a round of `sync_every` steps at the initial learning rate.
+        # The run's limit holds for `sync_every` steps at the initial learning rate, so scale it by both.
         num_rounds = max(num_steps, self.learner.round_length.num_steps) / self._config.sync_every
         max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
-        if self.node.role == "guest":  # A sealer cannot validate buffers.
+        if self.node.role == "guest":  # A sealer tests a guest's update, but cannot test its buffers.
             return RoundSummary(max_change)
         return RoundSummary(max_change, self._buffers.collect_changes().encode())
 
@@ -96,7 +102,7 @@ class AttachedLocalModel(LocalModel):
 
     def note_new_weights(self) -> None:
         replica = self.node.ledger.replica
-        if self._buffers.reset != replica.records.manifest.body.reset:  # They may hold what has been retracted.
+        if self._buffers.reset != replica.records.manifest.body.reset:  # The admin may have removed updates.
             self._buffers.load(replica)
         self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
 

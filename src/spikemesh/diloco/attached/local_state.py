@@ -1,6 +1,11 @@
 """Watch and save the tensors of an attached model that are not shared, and this worker's number of steps.
 
-Equal digests promise equal models. Every tensor that breaks this promise is therefore named in a warning.
+Nodes send neither large frozen parameters and buffers, nor non-persistent buffers (*transients*). These *local* tensors
+come from each worker's own script, and the run records only a *fingerprint* (shape and hashes) of its creator's values.
+
+Users take equal digests, which hash only what is shared, to mean equal models. So every local tensor that differs from
+the creator's is named in a warning. The persistent ones are also saved, because `spikemesh export` runs without the
+user's script. `AttachedLocalModel` calls `start` once, `check` after each round, and `finish` at the end.
 """
 
 from __future__ import annotations
@@ -58,7 +63,7 @@ class LocalState:
         progress = read_progress(folder)
         self.step = progress.step
         self._differing = frozenset(progress.differing)
-        """The tensors in which an export from this folder may differ from this worker's model, or from another's."""
+        """The names of the tensors that were found to differ from the creator's. An export mentions them."""
 
     def start(self) -> None:
         """Warn of the tensors that differ already, and save the local ones unless the folder has them."""
@@ -112,12 +117,13 @@ class LocalState:
         differing = {}
         for name, own in describe_transients(self._model).items():
             original = originals.get(name, "")
+            # A fingerprint starts with the shape, followed by a space.
             if own.partition(" ")[0] == original.partition(" ")[0] and not is_same_fingerprint(own, original):
                 differing[name] = own
         return differing
 
     def _check_transients(self) -> None:
-        """Warn of those that training has left alone. The others are state, such as a membrane potential."""
+        """Once, warn of the differing transients that training has left alone. Those that change are neuron state."""
         if self._transients:
             current = describe_transients(self._model)
             self._warn({name for name, first in self._transients.items() if current.get(name) == first}, TRANSIENT)
@@ -136,6 +142,7 @@ class LocalState:
     def _save(self, differing: frozenset[str]) -> None:
         """Save what an export needs. An adapter is exported without its base model, which can be far larger."""
         path = self._folder.frozen_path
+        # `Genesis.model` holds the LoRA config, and is empty unless the run trains an adapter.
         names = set() if self._genesis.model else differing.union(self._local)
         buffers = self._model.tensors.list_current_buffers(self._model.module)
         tensors = {}

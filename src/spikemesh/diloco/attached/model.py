@@ -1,7 +1,10 @@
 """Read, write and evaluate the user's model, which may be replicated (DDP) or sharded (FSDP2) across ranks.
 
-Rank 0 decides what to do. Before each operation it sends a command to the other ranks, which wait in `follow` and carry
-out their part. Everything here must run in the user's thread, between two steps.
+With several ranks, only rank 0 has a node and decides what to do. Before an operation that needs all ranks, it sends a
+command to the others, which wait in `follow` and call the same method. They pass `values=None`, and receive the values
+by broadcast. Everything here must run in the user's thread, between two steps.
+
+Autocast caches low-precision copies of the weights, so every write also clears that cache.
 """
 
 from __future__ import annotations
@@ -113,7 +116,7 @@ class AttachedModel:
         return tensor.cpu()
 
     def read_masks(self) -> dict[str, Tensor]:
-        """Return the pruning masks in the form that `Mirror` takes."""
+        """Return a boolean CPU mask for each pruned parameter, by name. It is True for the remaining weights."""
         return {name: buffer.tensor.cpu() != 0 for name, buffer in self.tensors.masks.items()}
 
     def read_sample(self, name: str) -> bytes:
@@ -183,7 +186,7 @@ class AttachedModel:
             module.reshard()
 
     def stash(self) -> None:
-        """Save the shared tensors for `unstash`."""
+        """Save the trainable parameters and shared buffers, so that other weights can be evaluated until `unstash`."""
         self._command("stash")
         self._stash = self.copy_shards()
 

@@ -1,8 +1,12 @@
 """Drive the node of an attached model, from its start to its exit. With several ranks, only rank 0 has one.
 
-Three threads take part. The user's thread trains, and calls `AttachedNode`. The node's thread talks to peers, and calls
-`AttachedTraining`. A third thread runs the step hook's jobs, such as publishing a round, on the `Mirror`, which is a
-float32 copy of the weights.
+`Swarm` creates an `AttachedNode`, and calls `after_step` after each optimizer step and `close` at the end. `close`
+publishes the unfinished round, waits until other nodes have it, stops the node and loads the merged weights.
+
+Three threads take part. The user's thread trains, and runs all code in this file. The node's thread talks to peers, and
+calls `AttachedTraining`. A third thread runs the step hook's *jobs*, such as publishing a round, on the *mirror*, which
+is a float32 copy of the weights. The other two may need a held-out loss, which only the user's thread can measure. That
+is why the waits during training and closing keep calling `_sync`.
 """
 
 from __future__ import annotations
@@ -120,10 +124,11 @@ class AttachedNode:
         error = self._thread.ended.exception() if self._thread.ended.done() else None
         if error is not None:
             return error
-        # The node is still running, so it has not failed. It may only follow the run.
+        # The node is running but refuses to train, which it does if it has no invite.
         return TicketError("the ticket has no invite. Ask the run's admin for a ticket with an invite.")
 
     def _wait_for_workers(self) -> None:
+        """Block until the group of `workers` is connected, unless the run already has updates."""
         node = self._service.session.node
         num_workers = self._settings.workers
 
@@ -168,7 +173,7 @@ class AttachedNode:
         assert latest_service is not None
         if not self.learner.is_intact:
             latest_service.jobs.fail(DataError(INTERRUPTED))
-        elif latest_service is not self._service:  # The node has a new key.
+        elif latest_service is not self._service:  # The node has restarted with a new key.
             self._start_hook(latest_service)
         if not self._service.is_open:
             return
@@ -283,6 +288,7 @@ class AttachedNode:
         return is_flushed()
 
     def _wait_for_delivery(self, *, wait_for_others: bool) -> None:
+        """Wait up to `exit_timeout_s` until this worker's updates are delivered, and maybe until the others finish."""
         delivery = self._thread.submit(self._service.session.node.finish_training(wait_for_others=wait_for_others))
         timeout_s = self._settings.exit_timeout_s
         start_s = time.monotonic()

@@ -1,4 +1,10 @@
-"""Start the node of an attached model: create a run, resume one from its folder, or join one by its ticket."""
+"""Start the node of an attached model: create a run, resume one from its folder, or join one by its ticket.
+
+`AttachedNode` calls `join` for a ticket, and `create_or_resume` for a folder. A new run also fixes two limits, by
+default from the learning rate. One is `max_change`, the limit of the *self-check*, with which a worker withholds an
+update that changes the weights by more (root mean square). The other is the range of an update's fixed-point values,
+which are integers of up to `MAX_SENT_VALUE` times `2 ** fixed_point_exponent`.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +111,7 @@ def _create_run(folder: RunFolder, model: AttachedModel, description: ModelDescr
         weight_scale = max(1.0, theta.max(), -theta.min())
         largest_change = min(RANGE_MARGIN * total_lr, MAX_RELATIVE_CHANGE * weight_scale)
     else:
+        # Keep the ratio between the range and the limit that Adam's defaults have.
         largest_change = RANGE_MARGIN / ADAM_MARGIN * max_change
     exponent = math.ceil(math.log2(largest_change / MAX_SENT_VALUE))  # The smallest one that can hold it.
 
@@ -171,6 +178,7 @@ def check_arguments(run: str | Path, folder: Path | None, node_options: Mapping[
 def is_ticket(run: str | Path) -> bool:
     """Return whether `run` looks like a ticket, even a damaged one, and not like a folder such as "spikemesh-run"."""
     text = "".join(str(run).split()).lower()
+    # A ticket is "spikemesh", a digit and base32 text. Eighty base32 characters in a row also count.
     return bool(re.search(r"^\W?spikemesh\d[a-z2-7]{24}|[a-z2-7]{80}", text)) and not find_folder(run)
 
 

@@ -1,4 +1,9 @@
-"""`attach`, which makes any PyTorch training loop a worker of a run."""
+"""`attach`, which makes any PyTorch training loop a worker of a run.
+
+`attach` checks its arguments and returns a `Swarm`. The `Swarm` hooks `optimizer.step()`, and passes each step on to an
+`AttachedNode`, which does the work. With `torch.distributed`, only rank 0 has that node. The other ranks wait in
+`AttachedModel.follow` and carry out its commands, until it releases them.
+"""
 
 from __future__ import annotations
 
@@ -275,6 +280,7 @@ class Swarm:
                 self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
 
     def _detach(self) -> bool:
+        """Remove the hooks from the model. Return False if they were removed already."""
         hooks = self._hooks
         self._hooks = None
         _OPEN_SWARMS.discard(self)
@@ -283,7 +289,7 @@ class Swarm:
         return hooks is not None
 
     def _close_if_abandoned(self, model: nn.Module, folder: Path) -> None:
-        """Make way for a new call of `attach`, if this holds its model or its folder and nobody is using this."""
+        """Close this swarm if a new call of `attach` needs its model or its folder, and nobody is using it."""
         origin = self._origin
         is_used_elsewhere = origin.thread is not threading.current_thread() and origin.thread.is_alive()
         if self._is_in_block or is_used_elsewhere or origin.pid != os.getpid():

@@ -1,4 +1,8 @@
-"""Sort the entries of a model's state dict into trainable parameters, frozen parameters, tied names and buffers."""
+"""Sort the entries of a model's state dict into trainable parameters, frozen parameters, tied names and buffers.
+
+`attach` treats each kind differently. Updates change the trainable parameters, while buffers and frozen parameters are
+averaged or only compared. All workers must use the same names, so wrappers such as DDP are removed from them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class ModelTensors:
     Attributes:
         trainable: The parameters that require gradients and belong to an optimizer, sorted by name.
         frozen: All other parameters.
-        tied: The first name of each parameter that has several, by its other names.
+        tied: Maps each further name of a shared parameter to its alphabetically first name.
         buffers: The persistent buffers, except for `masks`.
         transients: The buffers that are not persistent, and so not in the state dict.
         masks: The masks of `torch.nn.utils.prune`, by the name of the trainable parameter that they belong to.
@@ -103,6 +107,7 @@ class ModelTensors:
         for prefix, module in _iter_modules(model):
             for attribute, _ in module.named_buffers(recurse=False, remove_duplicate=False):
                 buffer = Buffer(module, attribute)
+                # Pruning replaces `weight` by the parameter `weight_orig` and the buffer `weight_mask`.
                 pruned = f"{prefix}{attribute.removesuffix('_mask')}_orig"
                 if not buffer.has_values:
                     continue

@@ -1,4 +1,9 @@
-"""The side of an attached model that the node's threads call. It never touches the model."""
+"""The side of an attached model that the node's threads call. It never touches the model.
+
+A node expects to start a training loop, but with `attach` the user's thread runs the loop. `AttachedTraining` stands in
+for it: when the node is ready to train, it leaves a `Service` in an attribute, and then only waits. The user's thread
+(`AttachedNode`) polls that attribute, and trains through the service.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ STOP_POLL_S = 0.05
 
 
 class Service(NamedTuple):
-    """What a node offers to the user's loop, until it stops or restarts."""
+    """What a node offers to the user's loop until it stops or restarts. `jobs` publishes rounds in the background."""
 
     session: NodeSession
     worker: Worker
@@ -55,6 +60,7 @@ class AttachedTraining:
         return self._evaluate if self._can_evaluate else None
 
     def _evaluate(self, theta: Floats) -> float:
+        """Return the held-out loss of the flat weights `theta`, to judge the update of an uninvited worker."""
         loss = None if self.learner is None else self.learner.evaluate(theta)
         if loss is None:
             raise TimeoutError  # The guest then submits its update again.
@@ -62,7 +68,7 @@ class AttachedTraining:
 
     @property
     def state_bytes(self) -> int:
-        """An attached model saves no training state, but it may keep its drift on disk."""
+        """No training state is saved, but drift correction may keep one float32 per parameter on disk."""
         return DRIFT_BYTES * sum(spec.num_coordinates for spec in self.description.tensors)
 
     def accept_run(self, genesis: Genesis) -> AttachedTraining:

@@ -1,7 +1,4 @@
-"""The `[outer]` section of a preset.
-
-This config is part of the run's immutable description, so all workers use the same values.
-"""
+"""The outer optimizer's settings. They are part of the run's immutable description, so all workers share them."""
 
 from __future__ import annotations
 

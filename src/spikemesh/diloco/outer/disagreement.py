@@ -10,6 +10,9 @@ tracks its *drift*, which is the lasting difference between its own updates and 
 Unlike in SCAFFOLD, the drift can only shrink a change. A worker thus publishes nothing that its own training has not
 produced. Decision 060 has the experiments.
 
+`local_update` is `outer.live - outer.merged`: the weights in training minus the merged weights. `DriftCorrection` uses
+`AgreementMeter` in every round, and keeps a `Drift` only while some worker disagrees.
+
 Shape letters: A is the number of trainable parameters, and S the number of them that are sampled.
 """
 
@@ -30,7 +33,9 @@ MIN_AGREEMENT = 0.3
 """A worker disagrees if the cosine between the sum of its updates and the sum of the others' is below this."""
 
 DRIFT_RATE = 0.3
+"""The step size with which the drift follows each round's difference."""
 MAX_SAMPLED_CHUNKS = 16
+"""The agreement is measured on this many evenly spaced chunks, each of 65,536 consecutive parameters."""
 DRIFT_BYTES = 4
 """The disk space of the drift, per parameter."""
 
@@ -83,7 +88,7 @@ class Drift:
     Call `record_update` after each `OuterOptimizer.compute_update`. In the later rounds, call `cancel` before it.
 
     Args:
-        scratch_folder: Where a large drift is kept (see `Scratch`).
+        scratch_folder: Where the drift is kept in a temporary file, if it is large.
     """
 
     def __init__(self, outer: OuterOptimizer, scratch_folder: Path | None) -> None:
@@ -105,7 +110,7 @@ class Drift:
             merged = outer.merged[span]
             local_update = outer.live[span] - merged
             mean_update = (merged - self._last_merged[span]) / np.float32(total_weight or 1.0)
-            # Otherwise one huge update, which may be poison, would decide for a long time what this worker publishes.
+            # Limit its norm. Otherwise one huge, possibly malicious update would dominate the drift for a long time.
             max_norm = float(np.linalg.norm(local_update))
             norm = float(np.linalg.norm(mean_update))
             if norm > max_norm:

@@ -3,11 +3,13 @@
 A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
 no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
 
-The live weights equal the latest merged weights plus the local update. Updates from other workers are added to both, so
-they never overwrite local progress.
+The *live weights* are those that the worker trains, and the *merged weights* are the initial weights plus all published
+updates. Their difference is the *local update*. Updates from other workers are added to both, so they never overwrite
+local progress. The `Learner` calls `rebase` for that, and `compute_update` at the end of a round. The latter includes
+the *self-check*, which withholds an update that is not finite, far too large or clearly harmful.
 
-The merged weights can be a view of a node's accumulator on disk, and every operation works on one tile of the
-parameters at a time. The optimizer's own memory then does not grow with the model.
+The merged weights can be a view of a node's data on disk, and every operation works on one *tile* (a contiguous slice)
+of the parameters at a time. The optimizer's own memory then does not grow with the model.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -88,7 +90,7 @@ class OuterOptimizer:
             its multiplier. Otherwise the changes to a tensor with a small learning rate would rarely be sent.
         max_change_advice: A sentence that tells the user how to raise the limit of the self-check, if that is possible.
         merged: The merged weights [A], as for `rebase`. By default, a copy of the live weights.
-        scratch_folder: Where large temporary files go (see `Scratch`).
+        scratch_folder: Where large temporary files go.
 
     Attributes:
         merged: The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them.
@@ -121,7 +123,7 @@ class OuterOptimizer:
         self._scratch_folder = scratch_folder
         self.merged: Vector = _keep(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
-        self._kept_change = 0.0  # The size of the local update at the start of this round, in units of `max_change`.
+        self._kept_change = 0.0  # The RMS of the local update after the last round, measured like `max_change`.
 
     def rebase(self, theta: Vector) -> None:
         """Switch to the merged weights `theta` [A], preserving the local update `live - merged`.

@@ -1,13 +1,13 @@
 """The outer step, which splits one round of a worker's training into a part to publish and a part to keep.
 
-At the end of a round, the worker computes:
+`local_update` is the worker's weights minus the merged weights. At the end of a round, `OuterOptimizer` computes:
 
     sent         = quantize(the top k values of local_update)
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
 
 Every node, including the sender, then adds `weight * sent` to its merged weights.
 
-The step needs no buffers, because the new local update stays in the worker's model:
+The step needs no extra state, because the new local update stays in the worker's model:
 
 - **Unsent changes** remain visible to the next round's gradients, so the worker does not learn them a second time. This
   is error reset (Xie et al. 2020). With error feedback, as in SparseLoCo (Sarfi et al. 2025), they would wait in a
@@ -35,6 +35,7 @@ UNSENT_DECAY = 0.9
 """The fraction of the unsent changes that a worker keeps. Below 1, it pulls the worker toward the merged weights."""
 
 MOMENTUM_WARMUP_ROUNDS = 10
+"""After n rounds, the momentum is at most n / (n + this)."""
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
 
@@ -45,7 +46,7 @@ A slow worker publishes less often already. If its updates also counted less, th
 """
 
 MIN_SENT_VALUE = 124.0
-"""Half the smallest magnitude that `TOP_K` can encode, in units of `2 ** fixed_point_exponent`.
+"""Half the smallest magnitude in `TOP_K` (the codebook of sparse updates), in units of `2 ** fixed_point_exponent`.
 
 That codebook has no zero, so sending a smaller change would move a parameter that training has left alone.
 """
@@ -116,5 +117,6 @@ def compress(
 
 def keep_remainder_(local_update: Floats, indices: npt.NDArray[np.integer], sent: Floats, momentum: float) -> None:
     """Overwrite `local_update` [A] with the part that the worker keeps after sending `sent` [K] at `indices` [K]."""
+    # This is UNSENT_DECAY * (local_update - sent) + momentum * sent, with the terms in `sent` collected.
     local_update *= np.float32(UNSENT_DECAY)
     local_update[indices] += np.float32(momentum - UNSENT_DECAY) * sent

@@ -1,7 +1,9 @@
 """Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
 
-After a round, a member publishes a record that refers to its delta. A guest instead submits the record to a sealer,
-and waits for the verdict.
+After a round, a member publishes a *record*, which is its signed update. A guest, which has no invite, instead submits
+the record to a sealer, and waits for the verdict on whether it counts. The `StepHook` of the training loop calls
+`start` once, `take_weights` whenever it wants the merged weights, and `measure_participation`, `save_next_state` and
+`publish` at the end of each round.
 
 The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
@@ -55,9 +57,10 @@ COPY_CHECK_UPDATES = 1024
 """After each round, a node looks among this many newest updates for one by a copy of itself."""
 
 REBASE_COORDINATES_PER_S = 5_000_000
-"""Within a round, new merged weights are picked up at most once per second for every this many parameters.
+"""Within a round, two pickups of new merged weights are one second apart for every this many parameters.
 
-A rebase reads the accumulator twice. In a large swarm, doing so after every update would leave no time for training.
+Each pickup (a *rebase*) reads the sum of all updates twice. In a large swarm, doing so after every update would leave
+no time for training.
 """
 
 
@@ -109,7 +112,7 @@ class RoundManager:
         self._seq = 0  # The sequence number of this node's last update.
         self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
-        """The activity at the start of the previous round and of the current round."""
+        """Each worker's number of updates at the start of the previous round and of the current round."""
         self._is_guest = False  # The node's role when the last round ended.
 
     @property
@@ -216,6 +219,7 @@ class RoundManager:
         return min(estimate_completed_rounds(self.records, reachable_ids, ignored=self._node.id), self.num_rounds)
 
     def _keep_up(self) -> None:
+        """Skip the rounds in which this node has fallen behind, so that all workers end together."""
         if self.num_rounds == MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
             return
         # A round number costs nothing to claim, so some member must also have published that many updates.
@@ -269,6 +273,7 @@ class RoundManager:
         node = self._node
         self._is_guest = node.role == "guest"
         latest = self.records.get_latest(node.id)
+        # Guests are counted in a few groups, the virtual workers. A guest's own activity is that of its group.
         own = node.id if latest is None or latest.guest is None else latest.guest.virtual_worker
         activity = count_activity(self._ledger.records)
         num_training_peers = sum(peer.is_training for peer in node.find_members())
@@ -375,6 +380,7 @@ class RoundManager:
 
 def _find_max_seq(records: RecordSet, key: bytes) -> int:
     """Return the highest sequence number that `key` has used, even in an update that was removed."""
+    # A tally is a manifest's summary of one worker's sealed updates.
     tally = records.manifest.tallies.workers.get(key)
     numbers = [record.body.seq for record in records.tail.values() if record.body.worker == key]
     return max([0 if tally is None else tally.max_seq, *numbers])

@@ -1,7 +1,8 @@
 """Estimate a run's number of active workers, from data that only members can influence.
 
-An update's weight falls with the number of workers. Keys are free, so a key counts only if it is a member, and all
-guests together count as at most `Genesis.max_guest_workers` workers.
+`RoundManager` does this at the end of each round, because an update's weight falls with the number of workers. Anybody
+can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member. Guests, which
+have no invite, are grouped into at most `Genesis.max_guest_workers` *virtual workers*, each of which counts once.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from spikemesh.diloco.outer.result import Participation
 from spikemesh.swarm.crdt import RecordSet
 
 Activity = Mapping[bytes | int, int]
-"""The number of visible updates of each member (by key) and of each virtual worker (by number)."""
+"""The number of updates in the model from each member (by key) and from each virtual worker (by number)."""
 
 
 def count_activity(records: RecordSet) -> Activity:
@@ -57,9 +58,10 @@ def estimate_participation(
     active_members = [source for source in active if isinstance(source, bytes)]
     counted = active if is_guest else active_members
     published = [now[source] - current_start.get(source, 0) for source in counted]
+    # How many updates the average worker has published during this round. Each beyond the first is staleness.
     whole_rounds = sum(published) // len(published) if published else 0
     num_members = len(active_members)
     num_others = len(active)
-    if not num_members or previous_start == current_start:
+    if not num_members or previous_start == current_start:  # The two starts are equal in the first round.
         num_others += max(0, num_training_peers - num_members)
     return Participation(num_workers=1 + num_others, staleness=max(0.0, whole_rounds - 1.0))

@@ -1,7 +1,12 @@
-"""Compare the merged model's loss on this worker's held-out data with its best, and note who has trained since.
+"""Warn a worker when the merged model has become clearly worse on its held-out data, and name the likely cause.
+
+`Worker` measures the merged model at the start of each round (`start_round`), and after training (`check`). The best
+loss is saved in the node's folder, together with each worker's number of updates at that time. Comparing these counts
+with the current ones shows who has trained since. This only warns, and never changes the model.
 
 The loss of the run's initial weights is measured once per start. It identifies the held-out data, so that a saved best
-loss is never compared with a loss on other data. It also gives the scale of a loss whose unit is unknown.
+loss is never compared with a loss on other data. It also gives the scale of a loss whose unit is unknown, as with
+`attach`.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ MIN_LONE_UPDATES = 3
 """Fewer updates in a row do not show that a worker has trained alone."""
 
 MAX_READ_UPDATES = 1024
+"""The cause of a rise is sought among this many newest updates."""
 MAX_NAMES = 3
 
 MIN_CHECK_PERIOD_S = 1.0
@@ -69,7 +75,7 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     """The self-reported names of the few with the most updates, in that order."""
     num_lone_updates: int = 0
-    """How many of the newest updates in a row are by the first of these, if it has trained on alone. Otherwise 0."""
+    """How many of the newest updates in a row are by `names[0]`, if it has trained on alone. Otherwise 0."""
     is_seen_by_all: bool = False
     """Whether the loss changes that workers report for their own updates add up to at least half of the rise."""
     num_removed: int = 0
@@ -113,7 +119,7 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _BestLoss(msgspec.Struct, frozen=True, kw_only=True):
-    """The lowest loss so far, and the state of the run that had it. `counts` is `RecordSet.counts`."""
+    """The lowest loss so far, and the state of the run that had it. `counts` has each worker's updates, by key."""
 
     loss: float
     initial_loss: float
@@ -204,6 +210,7 @@ class RegressionDetector:
         return loss > reference + max(MARGIN * scale, MIN_MARGIN_UNKNOWN_UNIT)
 
     def _warn_of_overwriting(self, loss: float, records: RecordSet) -> None:
+        """Warn a newcomer whose data the others' training has not helped, and who is about to train alone."""
         node = self._node
         initial_loss = self._initial_loss
         if not self._is_clearly_worse(loss, initial_loss):
@@ -295,7 +302,7 @@ def _read_newest(records: RecordSet, counts: Counter[bytes]) -> list[Update]:
     """Return the last `counts[key]` updates of each key, newest first, as far as they are recent and readable."""
     remaining = counts.copy()
     updates = []
-    with contextlib.suppress(StoreError):  # After a race, the pages of `records` may be gone.
+    with contextlib.suppress(StoreError):  # A competing manifest may have replaced this history on disk.
         for record in records.iter_newest(MAX_READ_UPDATES):
             if remaining[record.body.worker]:
                 remaining[record.body.worker] -= 1

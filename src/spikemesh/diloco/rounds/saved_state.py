@@ -1,4 +1,10 @@
-"""The files in which a worker saves its optimizer state, one per published update. See docs/design/store.md."""
+"""The files in which a worker saves its optimizer state, so that it can resume after a crash or a stop.
+
+A file is named `<rollback id>-<seq>.safetensors`. `seq` is the sequence number of the worker's update that the state
+follows. `RoundManager` saves the next state before it publishes that update, and deletes the previous one afterward, so
+a crash always leaves the state of the last published update. The rollback id changes whenever the admin rolls the run
+back, so a state that was computed from discarded weights is never found again.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from spikemesh.utils.files.os_errors import os_errors
 
 
 class SavedStates:
-    """The states that were saved since the last rollback, by sequence number. Older ones are never loaded."""
+    """The states in `folder` that belong to one rollback id, by sequence number."""
 
     def __init__(self, folder: Path, rollback_id: int) -> None:
         self._folder = folder

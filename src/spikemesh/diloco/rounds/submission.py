@@ -1,6 +1,8 @@
 """A guest's side of validation: submit an update to the sealers until there is a verdict.
 
-`swarm.roles.guest_validator` is their side.
+A *guest* is a worker without an invite in a public run. Its update counts only after a sealer has tested it on held-out
+data and published it (`swarm.roles.guest_validator`). `RoundManager` waits here before the guest's next round.
+Submitting the same record again is how a guest asks for the verdict.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ async def submit_until_decided(node: Node, record: Record, report_pause: Callabl
             if answer:
                 text += f" ({answer})"
             report_pause(Notice.warning(Code.PAUSED_FOR_VERDICT, text, is_sealer_reachable=verdict is not None))
-            if not has_checked_delta:  # A sealer cannot download a damaged delta. Reading it sets it aside.
+            if not has_checked_delta:  # Reading a damaged delta removes it from the store, which ends this loop.
                 await node.offload(node.ledger.sums.read_blob, delta_hash)
                 has_checked_delta = True
         if _is_open(node, record):

@@ -2,6 +2,9 @@
 
 The loop runs in a thread of its own, and uses this service through `spikemesh.diloco.hook.StepHook`. The node never
 touches the model. It hands out merged weights, and receives updates, saved states and metrics.
+
+`Worker.rounds` does that exchange, and `Worker.detector` warns if the merged model's held-out loss rises. `Worker`
+itself starts and stops the loop for `run/join.py`, and reports its progress for `spikemesh status`.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class _StepTotals:
         if report.loss is None:
             return
         self.is_loss_finite = math.isfinite(report.loss)
-        if self.is_loss_finite:  # The trainer discards such a step, and one NaN would stay in the average.
+        if self.is_loss_finite:  # One NaN would stay in the average forever.
             self.loss = report.loss if self.loss is None else 0.9 * self.loss + 0.1 * report.loss
 
 
@@ -122,7 +125,7 @@ class Worker:
             await asyncio.shield(training)
         except asyncio.CancelledError:
             self.rounds.stop()
-            with contextlib.suppress(DuplicateKey):  # It would restart the node.
+            with contextlib.suppress(DuplicateKey):  # This error would restart the stopping node with a new key.
                 await training
             raise
         await self._check_loss_if_due()
