@@ -1,9 +1,10 @@
 """Load or download the two things that a node needs before it can start: the genesis and the initial weights.
 
-The run's ID is the hash of the genesis, and the genesis contains the hash of the initial weights. Both downloads can
-therefore be verified, even if they come from an untrusted peer.
+The *genesis* is the run's immutable definition. Its hash is the run's ID, and it contains the hash of the initial
+weights. Both downloads can therefore be verified, even if they come from an untrusted peer.
 
-Both are downloaded from a peer or a bucket. The ticket names the first peers to ask. The weights are stored as a blob.
+`startup.open_node` calls both functions at every start. What the folder lacks is requested from the buckets (shared
+folders or object storage) first, and then from the peers that the ticket names.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ async def load_or_fetch_genesis(
 
 
 def _make_hello(transport: Transport, contact: Contact) -> Hello:
-    """Return a greeting whose proof, if the ticket has an invite, gets this node the members' share of the upload."""
+    """Return the first message to a peer. With an invite, it proves membership, which earns more upload capacity."""
     invite = contact.invite
     proof = None if invite is None else sign_proof(contact.run_id, transport.address.id, invite.private_key)
     return Hello(run_id=contact.run_id, address=to_peer_info(transport.address), proof=proof)

@@ -1,8 +1,15 @@
 """Estimate the disk space and the memory of a node of any run, and refuse a run that this machine cannot hold.
 
-A node's folder holds the initial weights, the accumulator, recent updates, and a worker's saved training state. See
-docs/design/store.md. What training itself needs depends on the model, so the caller passes those sizes. The
-coefficients are compared with real processes by `python -m benchmarks ten_billion`.
+A node's folder holds the initial weights, recent updates, a worker's saved training state, and several copies of the
+*accumulator*, which is the integer sum of the updates. Its stored form is a *snapshot*. The *sealed* accumulator sums
+the manifest's updates, and the *live* one also includes the tail. Here, a *follower* is any node that does not train.
+At its peak, the folder has
+
+    initial weights + (sealed + live copies) * snapshot + 2 * training state + updates within the disk budget
+
+`check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
+depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
+`python -m benchmarks ten_billion`.
 """
 
 from __future__ import annotations
@@ -55,7 +62,7 @@ HOST_BYTES_PER_PARAMETER = 22
 MAX_HOST_BYTES = 220_000_000
 """The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
 MIRROR_COPIES = 2
-"""A mirror holds the weights that jobs work on, and those that the model had when the two last exchanged changes."""
+"""A GPU worker has two copies in main memory: the weights being published, and those last seen in the model."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
@@ -102,7 +109,7 @@ class Footprint:
         return round(self.num_parameters * (BITMAP_BYTES + VALUE_BYTES * changed_fraction))
 
     def estimate_restore_bytes(self, num_updates: float, restore_gb: float) -> int:
-        """Estimate the size of a full set of restore points, for a node with the option `restore-gb`."""
+        """Estimate the size of all restore points (saved older models) of a node with the option `restore-gb`."""
         budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))

@@ -1,4 +1,8 @@
-"""Write the folder of a new run's first node, given a description of the model and its initial weights."""
+"""Write the folder of a new run's first node, given a description of the model and its initial weights.
+
+Both the spiking model's `create` and `attach` end here. The run is defined by its *genesis*, which holds that
+description, the hash of the weights, and the public keys of the admin, the first node and the default invite.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 
 MAX_GUEST_WORKERS = 4
-"""In a public run, all guests together count as at most this many workers."""
+"""In a public run, all guests (workers without an invite) together count as at most this many workers."""
 
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
@@ -60,7 +64,7 @@ def write_run_folder(
     invite = admin.derive_invite(DEFAULT_INVITE)
     with FolderCleanup(folder), Store.open(folder.path) as store, contextlib.ExitStack() as undo:
         folder.require_new()  # Another process may have created a run here before this one got the lock.
-        undo.callback(save_admin_key(admin).unlink)
+        undo.callback(save_admin_key(admin).unlink)  # The key is outside the folder, so `FolderCleanup` misses it.
         identity = Identity.load_or_create(folder.path)
         folder.write_invite(invite)
         init_hash = store_weights(store)

@@ -1,6 +1,10 @@
 """Find and repair damage to the files of a node's folder that are outside the store.
 
-`swarm.sync.repair` does the same for the store. docs/design/store.md lists what happens to each kind of file.
+The small files that a node cannot do without have a second copy with a checksum, their *backup*. A starting node calls
+`restore_files`, which moves each damaged file to `corrupt/` and restores it from an intact backup. Once the node has
+loaded its files, `save_backups` writes the backups that are missing, including those that were damaged.
+
+The store, which holds the updates, is repaired by `swarm.sync.repair` instead.
 """
 
 from __future__ import annotations

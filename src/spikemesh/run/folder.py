@@ -2,7 +2,7 @@
 
 The folder contains:
 
-genesis.msgpack     The run's genesis. The hash of this file is the run's ID.
+genesis.msgpack     The run's immutable definition. The hash of this file is the run's ID.
 config.toml         The node's saved options, which users may edit.
 identity.key        The node's secret signing key.
 identity.pub        Its public key, by which damage to the secret key is noticed.
@@ -14,7 +14,7 @@ optimizer/          The local training state, saved each time the node publishes
 local/              The step count and the unshared tensors of a model that is trained with `spikemesh.attach`.
 best_loss           The merged model's lowest loss on this worker's held-out data.
 dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
-peers.json          The last known addresses of other nodes, members first, and their proofs.
+peers.json          The last known addresses of other nodes, members first, and their proofs of membership.
 port                The port that the node last listened on.
 backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
@@ -290,7 +290,7 @@ class RunFolder:
 
 @contextlib.contextmanager
 def explain_foreign_records(folder: Path) -> Iterator[None]:
-    """Name the genesis if stored records do not decode. They have checksums, so it is the genesis that has changed."""
+    """Blame the genesis if stored records do not decode. They have checksums, so the genesis must have changed."""
     try:
         yield
     except UnsupportedFormat:

@@ -1,6 +1,8 @@
 """`Run`, the handle that `spikemesh.create`, `spikemesh.open` and `spikemesh.join` return.
 
-`commands` and `keys` are imported on first use, because reading a run must work without the `node` extra.
+Its methods read the node's folder, control a node that runs in this process, or pass an admin's command on to
+`admin.commands`. That module and `keys` are imported on first use, because reading a run must work without the optional
+networking packages (the `node` extra).
 """
 
 from __future__ import annotations
@@ -111,9 +113,10 @@ class Run:
         return list_points(self.path)
 
     def release_pins(self) -> list[RestorePoint]:
-        """Release the pinned restore points, so that the next pin becomes the oldest one, and return them.
+        """Release the pinned restore points, and return them.
 
-        They then rotate like the others, and are usually deleted when the next restore point is saved.
+        A node *pins* its model before a change that it could not undo, and keeps its oldest and its newest pin.
+        Released pins rotate like other restore points, and are usually deleted when the next one is saved.
         """
         return release_pins(self.path)
 
@@ -247,8 +250,8 @@ class Run:
     ) -> Outcome:
         """Remove a sealer for good. It stays a member if its invite is active.
 
-        If this node has found a wrong sum, the run also returns to this node's newest restore point from before it,
-        or to the initial weights if there is none.
+        If this node has found a signed model that is not the sum of its updates, the run also returns to this node's
+        newest restore point from before that model, or to the initial weights if there is none.
 
         Args:
             key: The first few hex digits of a sealer's key, from `members`.

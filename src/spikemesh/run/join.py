@@ -1,6 +1,9 @@
 """Join a run in two steps: `prepare_join` validates the inputs, then `run_node` runs the node until it stops.
 
-A new node joins with a ticket. A node that has joined before needs only its folder.
+A new node joins with a ticket. A node that has joined before needs only its folder. `spikemesh join` and `NodeThread`
+call `run_node`, which opens the node and starts its tasks (`_run_tasks`): syncing, monitoring, answering the admin's
+commands and, if the caller has supplied a `Training`, training. A node that does not train *follows* the run: it only
+stores and forwards updates.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class Training(Protocol):
 
     @property
     def evaluator(self) -> Evaluator | None:
-        """Judges the updates of guests, if the run's model is not one that the node can evaluate itself."""
+        """Judges the updates of guests (workers without an invite), if the node has no code for the run's model."""
 
     @property
     def state_bytes(self) -> int:

@@ -1,7 +1,12 @@
 """Find and store a run's secret keys, and build the tickets with which others join.
 
-The admin key is kept outside the node's folder, so that copying or sharing the folder does not give it away. A node
-keeps its own invite in its folder, and a ticket can carry one.
+There are three kinds of key:
+
+- The *admin key* signs decisions. It is kept outside the node's folder, so that sharing the folder does not leak it.
+- A node's *identity* signs its updates, and is kept in its folder.
+- An *invite* makes its holder a member. The admin derives it from the admin key and a name. A node keeps its own.
+
+A *ticket* is a string with the run's id, the addresses of peers or buckets, and usually an invite.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Compute a run's current merged weights from a node's folder, whether or not the node is running.
 
-A node stores the sum of the updates that have been sealed. The deltas of the tail are added here.
+A folder holds no model file, so exporting, evaluating and generating all start here. The weights are
+
+    initial weights + the stored sum of the sealed updates + the deltas of the tail
+
+A *restore point*, which is a file with an older sum, can take the place of the last two. A running node may delete a
+*blob* (a stored delta or a piece of the sum) while it is being read, and reading then starts over.
 
 Reading never changes the folder. It needs neither torch nor the packages of the `node` extra.
 """
@@ -69,7 +74,7 @@ class MergedWeights(NamedTuple):
 def read_records(folder: Path) -> RecordSet:
     """Return the record set that the node in `folder` had at some moment during this call.
 
-    The full pages of its history are read from the folder when they are needed.
+    It holds the decisions, the manifest and the tail. Older updates are read from the folder when they are needed.
 
     Raises:
         TicketError: If `folder` does not hold a run.
@@ -110,7 +115,7 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
     """Call `read` with the node's records, and start over if a new manifest has made the node delete a blob."""
     run_id = compute_run_id(genesis)
     has_started = RunFolder(folder).read_node_id() is not None
-    failed_at = set[tuple[bytes, bytes]]()
+    failed_at = set[tuple[bytes, bytes]]()  # Pairs of a manifest and the hash of a blob that was unreadable under it.
     damaged = set[bytes]()
     for _ in range(MAX_ATTEMPTS):
         try:
@@ -185,6 +190,8 @@ def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> Merg
 
 
 def _fold_buffers(folder: Path, genesis: Genesis, records: RecordSet) -> Buffers:
+    """Average the tail's buffers (shared tensors that are not trained) into those that the manifest has sealed."""
+
     def load(update: Update) -> Buffers:
         return decode_buffers(read_stored_delta(folder, update.delta_hash, genesis).buffers, genesis.buffers)
 

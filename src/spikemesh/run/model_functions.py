@@ -28,7 +28,8 @@ class ModelFunctions:
 
     Attributes:
         architecture: The `Genesis.architecture` of the runs that these functions are for.
-        make_weight_rule: Returns the function that gives a guest's update its weight, from the number of workers.
+        make_weight_rule: Returns the function from the number of workers to the integer factor with which a sealer
+            merges the update of a guest (a worker without an invite).
         loss_unit: How to show the model's loss.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which a node with these options judges updates.

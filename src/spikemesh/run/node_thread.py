@@ -1,4 +1,9 @@
-"""Run a node in a background thread, for `spikemesh.join` and `spikemesh.attach`."""
+"""Run a node in a background thread, for `spikemesh.join` and `spikemesh.attach`.
+
+A node is asynchronous, but these callers are ordinary blocking code. `NodeThread` turns the node's events into three
+futures for them: it has started, it has finished training, and it has ended. An error in the node resolves all that are
+still open, so no caller waits forever.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ PROGRESS_PERIOD_S = 0.5
 _RUNNING: dict[Path, NodeThread] = {}
 """The nodes of this process, by their resolved folder."""
 
-os.register_at_fork(after_in_child=_RUNNING.clear)
+os.register_at_fork(after_in_child=_RUNNING.clear)  # A forked child does not inherit the threads.
 
 
 def find_node(folder: Path) -> NodeThread | None:
@@ -40,7 +45,7 @@ class NodeThread:
 
     Attributes:
         folder: The node's folder. Its path is absolute, because the program may change its working directory.
-        owner_call: The call that stops the node, if it has an owner that must be the one to do so. Otherwise empty.
+        owner_call: If only its owner may stop the node, as with `attach`, the call to name in errors. Otherwise empty.
         ended: Resolves when the node has stopped, with the error that stopped it if there was one.
     """
 

@@ -1,4 +1,9 @@
-"""A running node, and the status that it writes into its folder. `startup.py` opens and closes it."""
+"""`NodeSession`, which holds the parts of a running node, and writes its status into its folder.
+
+`startup.open_node` builds the session, and `join.py` runs its tasks. Other processes, such as `spikemesh status` and
+the dashboard, learn the node's state from `status.json`, which the session rewrites twice a second. It also saves the
+peers' addresses, so that the node can restart without a ticket.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,8 @@ class Worker(Protocol):
     async def wait_for_rollback(self) -> None:
         """After `run`, wait until there is something to train again."""
 
-    def statistics(self) -> WorkerStatistics: ...
+    def statistics(self) -> WorkerStatistics:
+        """Return the progress of training and its current problems."""
 
     @property
     def dataset(self) -> DatasetStatistics | None:
@@ -100,7 +106,7 @@ class NodeSession:
         return int.from_bytes(digest) >> 2
 
     async def wait_for_repair(self) -> None:
-        """Wait while the node has no model. Raise `StoreCorrupt` if it knows nobody who could have the lost files."""
+        """Wait until lost files of the model are downloaded again. Raise `StoreCorrupt` if there is nobody to ask."""
         node = self.node
         while node.ledger.is_damaged:
             self.write_status(None)

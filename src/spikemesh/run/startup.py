@@ -1,6 +1,13 @@
 """Open a node from its folder: set up its storage, signing key and network connections, and close them on exit.
 
-A node that joins with a ticket first downloads the genesis and the initial weights.
+`open_node` does this for `join.run_node` and for the admin's commands, in this order:
+
+1. Lock the folder, repair damaged files, and load the node's key.
+2. Listen for peers, and open the buckets (shared folders or object storage).
+3. Load or download the *genesis*, which is the run's immutable definition, and the initial weights.
+4. Load the *ledger*, which is the node's copy of the run's updates, and build the `Node` and its monitors.
+
+The caller then starts the node's tasks, and calls `connect_to_run`.
 """
 
 from __future__ import annotations
@@ -287,7 +294,7 @@ def _choose_relays(
 
 
 def _replace_old_status(session: NodeSession) -> None:
-    """Save the status of a node that stops before it has reported. It has not trained, so that part stays."""
+    """If the node stops before it has written its status, write one that keeps the last start's training figures."""
     last_stats = session.last_stats
     with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
         if session.folder.read_statistics() != last_stats:
@@ -310,10 +317,10 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
 def _make_validation(
     model: ModelFunctions, genesis: Genesis, config: NodeConfig, evaluator: Evaluator | None, trial: Vector | None
 ) -> Validation | None:
-    """Return how the node validates guests, or None if the run has none or the node cannot judge them.
+    """Return how the node tests the updates of guests (uninvited workers), or None if the run has none or it cannot.
 
     Args:
-        evaluator: Used if `model` cannot make one. Otherwise the text is loaded when it is first needed.
+        evaluator: Used only if `model` cannot make an evaluator. The one from `model` loads its text on first use.
         trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
     """
     if not genesis.is_public:
@@ -339,6 +346,9 @@ def _make_validation(
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:
     """Connect to the ticket's peers and to all previously known peers, and return how many responded.
+
+    Args:
+        is_patient: Whether to wait longer for them, because the node will stop before gossip could reach them.
 
     Raises:
         PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.

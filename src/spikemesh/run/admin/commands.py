@@ -1,8 +1,10 @@
 """The steps of the admin's commands. The methods of `Run` call these functions, and document the commands.
 
-A command syncs, signs one decision, and reports whether another node or a bucket has it. It runs inside the node if
-that is running, and otherwise starts the node for a moment, without training. That node validates guests
-with the evaluator of `model`, which also measures the loss in a preview.
+A command syncs, signs one decision, and reports whether another node or a bucket has it. If the folder's node is
+running, the command is sent to it. Otherwise the node is started for a moment, without training. `model` measures the
+held-out loss, both for the preview of a decision and for that temporary node, which may have to judge guests' updates.
+
+A *restore point* is a file with an older merged model, to which a decision can return the run.
 """
 
 from __future__ import annotations
@@ -65,21 +67,22 @@ def moderate(
         make_action: Returns what to decide, given the records after the sync. None only returns to `restore`.
         confirm: Receives the preview, and returns whether to sign. If not, the preview is returned.
         restore: A restore point to return to, as part of the same decision.
-        force: See `Command`.
+        force: Whether to sign although this node lacks the result of a removal that was signed on another machine.
     """
     require_admin_key(folder.read_genesis())
     synced = _send(folder, model, Command(precedes_decision=True))
-    # A member's point may need older pages of the history, which the node has only after the sync.
+    # A restore point from a member may need older parts of the history, which arrive with the sync.
     point_name = None if restore is None else import_point(folder, Path(restore))
 
     records = read_records(folder.path)
     command = Command(action=make_action(records), restore_point=point_name, force=force)
-    if synced.sum_check.wrong is not None:
+    if synced.sum_check.wrong is not None:  # A sealer has signed a model that is not the sum of its updates.
         command = undo_wrong_sum(folder, records, command, synced.sum_check.wrong)
     preview = make_preview(folder, model, records, command, synced)
     if not confirm(preview):
         return preview
 
+    # The node may pin the current model, which means that it keeps it as a restore point that does not expire.
     old_pins = list_pins(folder.path)
     reply = _send(folder, model, command)
     new_pins = [pin for pin in list_pins(folder.path) if pin not in old_pins]

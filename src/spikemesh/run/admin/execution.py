@@ -1,5 +1,8 @@
 """Carry out an admin's command inside a node, and pass commands to a node that runs in another process.
 
+`execute` syncs with peers and buckets, signs a decision or a manifest, and waits until a member has it. A decision
+may contain a *history reset*, which removes updates or a sealer and replaces the manifest of every node.
+
 Only one process can open a node's store. A command for a running node therefore goes through the folder's `commands/`
 subfolder. The sender writes `ID.request`, the node claims it by renaming it to `ID.running`, and answers with
 `ID.reply`. Unlike a socket, this works across containers and network namespaces, and with paths of any length.
@@ -64,11 +67,11 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         action: What to decide.
-        restore_point: The file name of a restore point to return to.
+        restore_point: The file name of a restore point (a saved older model) to return to.
         to_initial_weights: Whether to return to the initial weights.
-        force: Whether to sign a history reset although the node knows of a higher one that it has not adopted.
+        force: Whether to sign a history reset although that undoes a newer one, which this node has not adopted yet.
         should_seal: Whether a sealer should validate guests and seal.
-        precedes_decision: Whether to refuse if the node could not sign one.
+        precedes_decision: Whether this is the sync before a decision. It then fails if the node has no admin key.
     """
 
     action: Action | None = None
@@ -89,7 +92,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         peers: The addresses of this node and then of a few members, for a ticket.
         reached_sealers: The keys of the sealers that were reachable after the sync.
-        sum_check: What the node knew about the sealed accumulator at that time.
+        sum_check: Whether the node had by then found a manifest whose sum is wrong, or had taken one on trust.
     """
 
     outcome: Outcome
@@ -130,7 +133,7 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
 
 
 async def _greet_reported_sealers(node: Node) -> None:
-    """Try the addresses that other members have reported for sealers that are new to this node, or have moved."""
+    """Contact the sealers that are new to this node or have moved, at the addresses that other members report."""
     addresses = []
     for key in node.ledger.roster.sealers:
         peer = node.peers.get(key)
@@ -149,7 +152,7 @@ async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> 
     else:
         is_signed = command.should_seal and await node.sealer.seal()
         change = Change(node.ledger.records, node.ledger.records)
-    # Peers may seal during the delivery, and the node may then delete pages that this comparison reads.
+    # Compare before delivering. If peers seal meanwhile, the node may delete parts of the history that this reads.
     outcome = await node.offload(compare, change.before, change.after)
     if is_signed:
         for bucket in node.buckets:

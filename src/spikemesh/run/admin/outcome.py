@@ -1,4 +1,10 @@
-"""What an admin's command did or, in a preview, would do."""
+"""What an admin's command did or, in a preview, would do.
+
+`compare` derives an `Outcome` from the node's records before and after a decision. Their *roster* is the list of all
+decisions. A *history reset* is the part of a decision that removes updates or a sealer. A *restore point* is a file
+with an older merged model, and a *pinned* one does not expire. A *wrong sum* is a signed model that is not the sum of
+its updates.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +89,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     """Describe the step from one record set to another."""
     old = before.roster
     new = after.roster
+    # `a.iter_gained(b)` yields the updates that count in `a` and not in `b`.
     removed = list(before.iter_gained(after))
     revoked = [key for key in old.invites if old.is_invite_active(key) and not new.is_invite_active(key)]
     users = {key for invite in revoked for key in before.find_invite_users(invite)}
@@ -90,13 +97,14 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     unseen = {key for key in old.sealers | new.sealers if not after.get_latest(key)}
     candidates = users | (old.admitted - unseen)
     left_out = {key for key in candidates if before.is_member(key) and not after.is_member(key)}
-    # The resets also show the repetition of a removal that has lost to a rival history reset.
+    # Compare the resets, not the sealers. If two machines sign a reset at once, only one wins. Repeating a removal that
+    # has lost then changes only the reset's list.
     removed_before = old.resets[before.manifest.body.reset].removed_sealers
     removed_after = new.resets[after.manifest.body.reset].removed_sealers
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     return Outcome(
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
-        num_decisions=len(new.decisions) - 1,
+        num_decisions=len(new.decisions) - 1,  # Nobody signed the first decision, which names the founder.
         reset_number=after.manifest.body.reset.number,
         newest_update_s=_find_newest_time_s(before),
         num_updates=after.num_visible,

@@ -1,4 +1,12 @@
-"""Work out what a command would do, from the node's folder and before anything is signed."""
+"""Work out what a command would do, from the node's folder and before anything is signed.
+
+`commands.moderate` shows the result of `make_preview` to the admin for confirmation. It applies an unsigned draft of
+the decision to the node's records, and measures the held-out loss before and after if the model would change.
+
+Before that, `undo_wrong_sum` may extend the command. A sealer can sign a *wrong sum*, a model that is not the sum of
+its updates. Removing that sealer would not repair the model, so the command also returns to a *restore point*, a file
+with an older merged model.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +54,10 @@ def undo_wrong_sum(folder: RunFolder, records: RecordSet, command: Command, wron
 
 
 def _find_point_before(folder: RunFolder, records: RecordSet, rank: Rank) -> RestorePoint | None:
-    """Return the newest intact restore point whose manifest ranks below `rank`."""
+    """Return the newest intact restore point whose manifest precedes `rank`, the position of the wrong sum."""
     genesis = folder.read_genesis()
     roster = records.roster
+    # The admin's earlier returns to a restore point, newest first.
     restores = [ref for ref in roster.iter_lineage(rank.reset) if roster.resets[ref].kind == "restore"]
     for point in reversed(list_points(folder.path)):
         with contextlib.suppress(ModerationError, StoreCorrupt, TicketError):

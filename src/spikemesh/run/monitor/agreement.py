@@ -1,8 +1,8 @@
 """Decide which peers are in sync with this node, from the digests that they report during gossip.
 
-Every update changes the digest, and takes a moment to reach all nodes. Connected nodes therefore have unequal digests
-much of the time while they train. A peer counts as *in sync* if it has this node's digest, or if it keeps arriving at
-digests that this node has also had.
+A *digest* is a hash of the merged model. Every update changes it, and takes a moment to reach all nodes. Connected
+nodes therefore have unequal digests much of the time while they train. A peer counts as *in sync* if it has this node's
+digest, or if it keeps arriving at digests that this node has also had. `Recorder` saves the result for the dashboard.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Track:
     agreed_digest: bytes = b""
     """The last digest of the peer that this node has also had."""
     disagreeing_since_s: float = -math.inf
-    """When the peer first reported a digest that does not count as agreement, or infinity if it agrees."""
+    """When the peer began to disagree. It is +inf while the peer agrees, and -inf if it gets no grace period."""
 
 
 class AgreementTracker:
@@ -67,13 +67,15 @@ class AgreementTracker:
     def _update_track(self, track: _Track, peer: Peer) -> bool:
         """Take the peer's latest report into account, and return whether the peer is in sync."""
         ledger = self._node.ledger
+        # This node's digest when it had the same records as the peer, or None if it has not had them recently.
         expected = ledger.recent_replicas.lookup_digest(peer.set_digest)
         is_current = peer.digest == ledger.replica.digest
         if not is_current and (not peer.is_reachable or expected not in (None, peer.digest)):
-            track.disagreeing_since_s = -math.inf
+            track.disagreeing_since_s = -math.inf  # The peer is gone, or has other weights from the same records.
         elif is_current or (peer.digest == expected and peer.digest != track.agreed_digest):
-            track.agreed_digest = peer.digest
+            track.agreed_digest = peer.digest  # The peer is up to date, or is behind but making progress.
             track.disagreeing_since_s = math.inf
         else:
+            # The peer is stuck at an old digest, or has records that this node cannot compare.
             track.disagreeing_since_s = min(track.disagreeing_since_s, peer.last_seen_s)
         return peer.last_seen_s - track.disagreeing_since_s <= GRACE_S

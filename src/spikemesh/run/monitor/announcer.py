@@ -1,4 +1,8 @@
-"""Turn changes in a running node's statistics into events: new problems, pauses and a periodic progress line."""
+"""Turn changes in a running node's statistics into events: new problems, pauses and a periodic progress line.
+
+A lasting problem, such as a full disk, appears in every sample of the statistics. The node's log and terminal should
+mention it only once. `NodeSession` therefore passes each sample to `Announcer.poll`, and emits what that yields.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class Announcer:
         self._folder = folder
         self._role = last_role
         self._uses_eval_data = uses_eval_data
-        self._topics: set[tuple[object, ...]] = set()
+        self._topics: set[tuple[object, ...]] = set()  # Identifies the conditions that held at the last poll.
         self._was_paused = False
         self._retracted: tuple[str, ...] = ()
         self._num_removed: int | None = None

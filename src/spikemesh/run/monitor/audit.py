@@ -1,9 +1,12 @@
 """Find the admin's decisions that have not had their full effect.
 
 Nodes do not coordinate. A sealer may seal a key's update just before it learns that the key is banned, and two machines
-with the admin key may sign rival history resets, of which only one wins. The admin must then act again.
+with the admin key may each sign a *history reset*, which removes updates or a sealer. Only the higher of two such rival
+resets takes effect. In both cases, the admin must act again.
 
-Each finding follows from the record set alone. Every node therefore reports it, and stops once the admin has acted.
+Each finding follows from the node's manifest and its *roster*, which is all of the admin's decisions. Every node
+therefore reports it, and stops once the admin has acted. `SealingMonitor` calls `audit`, and `health.py` words the
+warnings.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ def audit(records: RecordSet) -> Iterator[AuditFinding]:
 
 
 def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
+    """Yield the resets that have lost to a rival. Each lists a sample of the updates that it meant to remove."""
     roster = records.roster
     # A reset that the current one does not descend from has lost. That matters only if what it removed still counts.
     lineage = set(roster.iter_lineage(records.manifest.body.reset))
@@ -51,6 +55,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
     """Yield the excluded workers whose last sealed update the admin had not seen when it excluded them."""
     roster = records.roster
     bans = [body for body in roster.iter_bodies() if body.banned or body.revocations]
+    # A tally is the manifest's summary of one worker's sealed updates.
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
         is_guest = update.guest is not None
@@ -59,7 +64,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
             continue
 
         for ban in bans:
-            # The admin had seen the update, and chose to keep it, if it was in the admin's history or is exempt.
+            # The admin has kept the update on purpose if it was sealed before the ban, or the ban lists it as exempt.
             if tally.last_position < ban.num_updates or tally.last_id in ban.exempt:
                 continue
             # A sealer needs no invite, so only a ban of its key excludes it, and not the revocation of its invite.

@@ -1,6 +1,8 @@
 """Collect the statistics of a running node, including totals that carry over from earlier starts.
 
-`NodeStatistics` documents the individual fields.
+`NodeSession` calls this twice a second for `status.json`, so it must not read the whole history. Totals come from the
+manifest's *tallies*, which sum up each worker's sealed updates, plus the tail. The *roster* is all of the admin's
+decisions. `NodeStatistics` documents the individual fields.
 """
 
 from __future__ import annotations
@@ -113,7 +115,7 @@ def _find_reversible_since_s(ledger: Ledger) -> float | None:
     """Return when the oldest update that a rollback can reach was signed."""
     records = ledger.records
     oldest = next(iter(records.unsealed.values()), None)
-    position = ledger.archive.complete_from
+    position = ledger.archive.complete_from  # From this position in the history on, the node still has every delta.
     if ledger.archive.num_reversible and position < len(records.manifest.history):
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             oldest = records.manifest.history[position]

@@ -1,7 +1,11 @@
 """Compute a node's current notices from its statistics: its problems, and what it is doing.
 
-`spikemesh status`, `spikemesh doctor`, the dashboard and the log of a running node all show these. Only their hints may
-contain a path or a URL, because the dashboard's report has their texts and is meant to be shared.
+A notice has a code, a level, a text, and a hint on what to do. `spikemesh status`, `spikemesh doctor`, the dashboard
+and the node's log all show these notices. Only a hint may contain a path or a URL, because the dashboard's report
+includes the texts and is meant to be shared.
+
+Several warnings concern sealers. A node cannot delete a delta until a manifest lists it, so without a sealer its disk
+budget fills up and training pauses.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ MIN_FREE_BYTES = 1_000_000_000
 FULL_BUDGET_FRACTION = 0.9
 
 MIN_UNANSWERED = 2
-"""No sealer is reachable once this many attempts to greet one have failed. A sealer that restarts may miss one."""
+"""No sealer is reachable once this many attempts to contact one have failed. A sealer that restarts may miss one."""
 
 DELIVERY_S = 300.0
 """The time that a small manifest may take to arrive. Through a remote bucket, each hop takes up to a minute."""
@@ -194,6 +198,7 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
     if sealing.num_unanswered >= MIN_UNANSWERED and not stats.buckets and not is_done:
         code = Code.NO_SEALER_REACHABLE
         problem = f"no sealer is reachable, and none has been heard from for {format_duration(sealing.silent_s)}"
+    # Every sealer has had its turn to seal, and the manifest has had time to arrive.
     elif sealing.due_s > sealing.turns_s + DELIVERY_S and not sealing.is_catching_up:
         code = Code.SEAL_OVERDUE
         problem = f"the newest updates have been waiting for a sealer for {format_duration(sealing.due_s)}"
@@ -244,7 +249,7 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
 
 
 def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
-    """Return the findings of the audit, except for a new history reset whose model may still be on its way."""
+    """Return the admin's decisions that lack their full effect, except a removal whose model may be on its way."""
     download_s = DELIVERY_S + stats.num_parameters / SNAPSHOT_PARAMETERS_PER_S
     is_late = stats.sealing.reset_pending_s > download_s
     return [found for found in stats.sealing.findings if is_late or found.finding != "reset_pending"]

@@ -25,10 +25,11 @@ NUM_OLDER = 300
 """Thinning keeps the newest `NUM_RECENT` samples, and at most `NUM_OLDER` others."""
 
 MAX_SAMPLES = 900
+"""The file is thinned and rewritten when it would exceed this many samples."""
 
 
 class PeerSample(msgspec.Struct, frozen=True, array_like=True):
-    """What a peer last reported. `AgreementTracker` defines `is_in_sync`. The digest is empty before any report."""
+    """A peer's last hash of its model, or "" before any. It is in sync if it keeps up with this node's model."""
 
     id: str
     digest: str
@@ -98,6 +99,7 @@ def thin_samples(samples: Sequence[Sample]) -> list[Sample]:
     """
     older = samples[:-NUM_RECENT]
     recent = samples[-NUM_RECENT:]
+    # The smallest power of two that leaves at most `NUM_OLDER` of all the indices before the recent ones.
     stride = 1 << (recent[0].index // NUM_OLDER).bit_length() if older else 1
     return [*(sample for sample in older if sample.index % stride == 0), *recent]
 

@@ -1,5 +1,8 @@
 """Save what the dashboard shows while a node runs: its metrics log, the run's members and samples from the model.
 
+The dashboard reads only the files in a node's folder. `run/join.py` starts one `Recorder` per node, which writes
+`metrics.jsonl`, `members.json` and `model_sample.json`.
+
 None of this is essential, so an error is logged and does not stop the node.
 """
 
@@ -33,7 +36,7 @@ MEMBERS_PERIOD_S = 2.0
 MODEL_PERIOD_S = 10.0
 
 MAX_CPU_FRACTION = 0.01
-"""The list of members and the model samples are each saved less often if they would otherwise take more of one core."""
+"""The member list and the model sample are each saved less often if they would exceed this share of one core."""
 
 
 class Recorder:
@@ -53,7 +56,7 @@ class Recorder:
                 self._tensorboard = TensorBoardWriter(decode_path(session.config.tensorboard))
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
         self._refused_before = Counter(self._member_list.num_refused)
-        self._listed_digest = b""
+        self._listed_digest = b""  # These two hashes identify the records and the model that were last saved.
         self._sampled_digest = b""
 
     async def run(self) -> None:

@@ -1,7 +1,11 @@
 """Observe a run's sealers and audit their work. This only measures, and `health.py` decides what is a problem.
 
+If no sealer signs manifests, the tail grows until it fills the node's disk budget, and training pauses. So every node
+tracks when it last heard of a sealer, how long a seal has been due, and how fast the tail grows. It also runs `audit`,
+which finds bans and removals that have not had their full effect.
+
 In a large swarm, a node rarely talks to a sealer. A new manifest or a new update of a sealer therefore counts as a sign
-of life too, and the node greets the sealers only after some minutes without any.
+of life too. Only after some minutes without any does the node *greet* the sealers, by sending them a first message.
 """
 
 from __future__ import annotations
@@ -35,8 +39,8 @@ class SealingMonitor:
         self._signs_of_life_s: dict[bytes, float] = {}  # When each sealer was last known to be running.
         self._last_sign_s = now_s
         self._num_unanswered = 0
-        self._due_since_s = now_s
-        self._pending_since_s = now_s
+        self._due_since_s = now_s  # Since when the tail has been large enough to be sealed.
+        self._pending_since_s = now_s  # Since when a removal by the admin has been waiting for its manifest.
         self._audited: tuple[bytes, bytes] | None = None
         self._findings: tuple[AuditFinding, ...] = ()
         self._start_measuring_tail()
@@ -48,7 +52,8 @@ class SealingMonitor:
     async def run(self) -> None:
         """Greet the sealers whenever they have been silent for a while. Run until canceled."""
         node = self._node
-        quiet_s = QUIET_S + node.id[0] / 2  # All nodes see the same last seal, and must not all greet at once.
+        # All nodes see the same last seal, and must not greet at once. The key's first byte adds 0 to 128 s.
+        quiet_s = QUIET_S + node.id[0] / 2
         await node.context.has_started.wait()
         self._update()
         # What has arrived while the node caught up says nothing about how fast the tail grows.
@@ -99,11 +104,11 @@ class SealingMonitor:
         if ledger.is_damaged or records.roster.highest_reset <= records.manifest.body.reset:
             self._pending_since_s = now_s
 
-        # Audit each roster and manifest once. The empty replica of a damaged ledger says nothing about the run.
+        # Audit again only if the decisions or the manifest have changed. A damaged node's empty state says nothing.
         version = (records.roster.digest, records.manifest.signed.id)
         if version != self._audited and not ledger.is_damaged:
             self._audited = version
-            with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports a lost page.
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports the lost file.
                 self._findings = tuple(islice(audit(records), MAX_FINDINGS))
 
     def statistics(self) -> SealingStatistics:

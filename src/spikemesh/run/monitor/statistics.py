@@ -1,6 +1,8 @@
 """The statistics that a node reports, and `status.json`, the file in which it saves the latest ones.
 
-`collect.py` computes them. `spikemesh status`, the progress display and the dashboard read them.
+`collect.py` computes them. `spikemesh status`, the progress display and the dashboard read them. Start with
+`NodeStatistics`, which contains all other classes. Keys, ids and digests are in hex. A *history reset* is the part of
+an admin's decision that removes updates or a sealer, and a *restore point* is a file with an older merged model.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The merged model's held-out losses, oldest first and spread evenly over the run."""
 
     def add_progress(self, num_steps: int, num_tokens: int, losses: Iterable[LossPoint]) -> DatasetStatistics:
-        """Return a copy that includes additional steps, tokens and losses."""
+        """Return a copy with more steps, tokens and losses. Random sampling misses a byte with probability e^(-t/n).
+
+        Here t is the number of tokens, each of which is one byte, and n is `num_bytes`.
+        """
         return msgspec.structs.replace(
             self,
             num_steps=self.num_steps + num_steps,
@@ -186,7 +191,7 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     reset_pending_s: float = 0.0
     """For how long this node has known of a higher history reset than that of its manifest."""
     wrong_sum_signer: str = ""
-    """The key that has signed a wrong sum, if this node has found one."""
+    """The key that has signed a model that is not the sum of its updates, if this node has found one."""
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,6 +218,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Digest (hash) of all of this node's records."""
     num_parameters: int
     num_records: int
+    """The number of all updates, including those that the admin has removed. `num_updates` leaves those out."""
     num_updates: int
     num_own_updates: int
     num_tokens: int = 0
@@ -240,7 +246,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Number of times that this node has been started."""
     role: Role = "follower"
     invite: str = ""
-    """The name of this node's invite, if its roster lists one."""
+    """The name of this node's invite, if the node has the decision that created it."""
     num_decisions: int = 0
     """The number of decisions that the admin has signed."""
     reset_number: int = 0

@@ -8,9 +8,12 @@
     pages/<hash>    the newest pages of its history
     tail            the records of the tail, packed like a page
 
-The model needs only the first three, and the run's initial weights. Only a rollback needs the others, so they are left
-out if they would exceed the budget. Older pages are read from the node's store, which has them unless the history has
-been replaced.
+A *restore point* is an older merged model that a node keeps, so that a forged or erased model can be recovered. The
+*accumulator* is the integer sum of its updates, in *chunks* of 65,536 parameters. A *page* is 256 signed updates.
+
+The model needs only the first three members, and the run's initial weights. Only a rollback needs the others, so they
+are left out if they would exceed the disk budget. Older pages are read from the node's store, which has them unless the
+history has been replaced.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ MEMBER_OVERHEAD_BYTES = 512
 def compute_max_sum_bytes(num_coordinates: int, buffer_bytes: int = 0) -> int:
     """Return the size of a restore point without its list of updates, if no chunk can be compressed."""
     num_chunks = len(compute_chunk_sizes(num_coordinates))
-    num_members = num_chunks + 5 + bool(buffer_bytes)
+    num_members = num_chunks + 5 + bool(buffer_bytes)  # The summary, roster, manifest and tail, and one to spare.
     return num_chunks * MAX_CHUNK_BYTES + buffer_bytes + num_members * MEMBER_OVERHEAD_BYTES
 
 
@@ -122,6 +125,8 @@ def _read_stored_page(folder: Path, page_hash: bytes) -> Blob | None:
 
 @dataclass(frozen=True, eq=False)
 class _ArchivedChunk:
+    """A chunk that is decoded from the archive on each access, so that the whole sum is never in memory."""
+
     archive: zipfile.ZipFile
     index: int
     size: int

@@ -1,4 +1,15 @@
-"""The part of a running node that saves, rotates and pins its restore points."""
+"""The part of a running node that saves, rotates and pins its restore points.
+
+A *restore point* is a file with an older merged model, from which a run can recover if a sealer or the admin key forges
+or erases the model. There are two kinds:
+
+- *Rotating* points are saved by the clock: the first of each of the last two hours, days and weeks is kept, as far as
+  the disk budget allows.
+- A *pin* is saved just before a change after which the node could not compute its current model again. The oldest and
+  the newest pin do not expire.
+
+A `Replica` is the node's state at one moment, with its updates and their sum. The ledger holds the current one.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +129,7 @@ class RestoreKeeper:
         number = 1 + max((point.number for point in points), default=0)
         new = RestorePoint(self._folder, number, math.floor(self._context.clock.time_s()), is_pinned)
         expired = find_expired([*points, new], self._budget.periods_s)
-        if len(points) >= self._budget.max_points:  # Otherwise they stay until the new point is safe.
+        if len(points) >= self._budget.max_points:  # With room to spare, they stay until the new point is written.
             _delete(expired)
         records_bytes = self._budget.max_records_bytes
         if not is_pinned:
@@ -138,7 +149,7 @@ class RestoreKeeper:
         is_joining = self._started_empty and not self._context.has_started.is_set()
         if is_joining and not is_harmful:  # A new node takes every sum on trust, and has no model of its own to lose.
             return
-        self.rotate(old)  # The node may have started too recently to have checked.
+        self.rotate(old)  # A rotating point may be due, if `run` has not polled yet.
         if review.needs_pin:
             with self._lock:
                 self._pin(old)

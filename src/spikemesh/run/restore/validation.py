@@ -1,7 +1,9 @@
 """Validate a restore point before the admin returns to it, and take in one that a member has sent as a file.
 
-The admin's own node is usually offline, so only a member may have the model from before a forgery. That member's file
-is untrusted. Its records are signed, but no signature covers its sum, so it is used only if the admin names it.
+A *restore point* is a zip file with an older merged model: the sum of its updates, and their signed records. If a
+sealer forges the model while the admin's node is offline, only another member may have a point from before the forgery.
+That member's file is untrusted. The signatures of its records are checked here, but no signature covers its sum, so
+the file is used only if the admin names it.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ def validate_point(path: Path, genesis: Genesis, folder: Path) -> RecordSet:
 
 def _check_records(records: RecordSet, genesis: Genesis) -> None:
     """Raise `InvalidData` unless the records pass the checks that they would meet on arriving from a peer."""
-    roster = records.roster
+    roster = records.roster  # All of the admin's decisions.
     manifest = records.manifest
     run_id = manifest.body.run_id
     for decision in roster.signed:
@@ -93,7 +95,7 @@ def _check_records(records: RecordSet, genesis: Genesis) -> None:
 
     if manifest.signed.wire:  # The manifest that the genesis implies has no signature.
         decode_manifest(manifest.signed.wire, genesis, run_id=run_id)
-    # An honest node may still hold the manifest of a sealer that it has since learned was removed.
+    # A manifest is void if its sealer had been removed. An honest node may still hold one, so that is no flaw here.
     if not roster.is_void(manifest.body):
         flaw = roster.find_flaw(manifest.body)
         if flaw is not None:
@@ -101,7 +103,7 @@ def _check_records(records: RecordSet, genesis: Genesis) -> None:
         if not roster.starts_with_reset(manifest):
             raise InvalidData("its history does not start with the one that the admin has signed")
 
-    # The manifest's signature covers the pages. Reading one checks its hash and the form of its records.
+    # The manifest signs the history in pages of 256 updates. Reading one checks its hash and the form of its records.
     for number in range(len(manifest.body.pages)):
         manifest.history.get_page(number)
 
