@@ -1,5 +1,8 @@
 """Split a dataset into training and held-out text, assign data shards, and sample batches.
 
+A dataset consists of *documents*, which are files or rows of a table. A *data shard* is one of several disjoint parts
+of the training text, for workers that have the same dataset.
+
 A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
 sizes, so all workers hold out the same text without communicating. A batch depends only on `(seed, step)`, so a resumed
 run sees the same batches as an uninterrupted one.
@@ -180,6 +183,8 @@ def sample_tbptt_batch(
     """
     _check_length(text, seq_len)
     span_sequences = min(span_sequences, (len(text) - 1) // seq_len)
+    # Steps take turns between `INTERLEAVE_STEPS` groups of B spans. A row has read `row_steps` sequences in its group,
+    # counting a head start that staggers the rows. `numbers` gives each (span index, group, row) a span of its own.
     group_step, group = divmod(step, INTERLEAVE_STEPS)
     row_steps = group_step + np.arange(batch_size) * span_sequences // batch_size
     span_indices, positions = np.divmod(row_steps, span_sequences)
@@ -249,8 +254,8 @@ def _split(documents: Sequence[Document]) -> _Split:
     """Return the training documents and the held-out documents.
 
     The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
-    long as the held-out text stays within 10% of all bytes. If there is no large document and no hash is selected, the
-    small document with the lowest hash is chosen. If the 10% limit leaves nothing held out, the end of every document
+    long as the held-out text stays within 10% of all bytes. If there is no large document and the hashes select none,
+    the document with the lowest hash is chosen. If the 10% limit leaves nothing held out, the end of every document
     is held out instead.
 
     Unless the limit or these fallbacks apply, adding a document does not change how the other documents are split.

@@ -1,8 +1,12 @@
 """Find the text documents in a file or folder, and skip everything that is unsuitable for training.
 
-The supported formats are plain text and the tables in `tables`. Parquet, Arrow and compression (gzip or Zstandard) are
-recognized by a file's content, and the other tables by its extension. Binary files, hidden files, private keys and
-duplicates are skipped. To decide whether a large file is text, only samples of it are read.
+A *document* is one file, or one row of a table. `find_documents` lists them for training, without duplicates.
+`DocumentStream` streams them for scoring.
+
+The supported formats are plain text, tables (JSON, JSON Lines, Parquet and Arrow), and datasets on the Hugging Face
+Hub. Parquet, Arrow and compression (gzip or Zstandard) are recognized by a file's content, and JSON by its extension.
+Binary files, hidden files and private keys are skipped. To decide whether a large file is text, only samples of it are
+read.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ class Document:
 
 
 Reader: TypeAlias = Callable[[ScratchFile], Iterator[Document]]
-"""Yields the documents in one file, or in one split of a Hub dataset. Extracted text goes to the scratch file."""
+"""Yields the documents in one file, or in one split of a Hub dataset. Extracted text goes to a temporary file."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +146,7 @@ def _scan(
         read: Reads one file, and returns a result and the number of bytes of text.
 
     Returns:
-        The result of `read` and the split, each by file name.
+        The result of `read` for each file name, and the split (train, validation or test) of each file that has one.
     """
     check_dataset_exists(location)
     path = Path(location)
@@ -165,10 +169,12 @@ def _scan(
                 raise DataError(f"cannot use {path}: {error.problem}", hint=error.hint) from None
             skipped[name] = error.problem
             hints[name] = error.hint
+            # Images and the like were never meant as text, so they do not count toward refusing the folder.
             failed_sizes[name] = 0 if isinstance(error, NotText) else sizes[name]
         progress.advance(1)
+    # Only the first reasons are shown, so move those that need no action to the end.
     for name in [name for name in skipped if not failed_sizes.get(name)]:
-        skipped[name] = skipped.pop(name)  # Only the first reasons are shown, so those that need action come first.
+        skipped[name] = skipped.pop(name)
     _check_enough_used(path, used_sizes, failed_sizes, skipped, hints)
     return results, splits
 

@@ -58,7 +58,8 @@ def iter_utf8_blocks(blocks: Iterator[bytes]) -> Iterator[bytes]:
 
 def check_text(sample: bytes) -> None:
     """Raise `DataError` unless `sample`, which may be cut from anywhere in a file, looks like UTF-8 text."""
-    # In UTF-16 text, zero bytes are frequent, and either nearly all are at even offsets or nearly all at odd offsets.
+    # In UTF-16 text, zero bytes are frequent (here: over 1/8 of all bytes), and either nearly all are at even offsets
+    # or nearly all at odd offsets (here: under 1/128 of all bytes are zeros at the other offsets).
     even_nulls = sample[::2].count(0)
     odd_nulls = sample[1::2].count(0)
     if max(even_nulls, odd_nulls) > len(sample) / 8 > 16 * min(even_nulls, odd_nulls):
@@ -80,6 +81,6 @@ def check_text(sample: bytes) -> None:
 
 def _count_invalid(sample: bytes) -> int:
     """Count the bytes that are not valid UTF-8, apart from a cut character at either end."""
-    sample = sample[:3].lstrip(CONTINUATION_BYTES) + sample[3:]
+    sample = sample[:3].lstrip(CONTINUATION_BYTES) + sample[3:]  # A character has up to 3 continuation bytes.
     text, num_consumed = codecs.utf_8_decode(sample, "ignore", False)
     return num_consumed - len(text.encode())

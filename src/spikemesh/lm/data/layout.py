@@ -32,7 +32,7 @@ REASON_METADATA = "metadata, not part of the data"
 
 
 def get_suffix(name: str) -> str:
-    """Return the lowercase extension of a file name, ignoring that of its compression."""
+    """Return the lowercase extension of a file name, ignoring a final `.gz`, `.zst` or `.zstd`."""
     return PurePosixPath(re.sub(r"\.(gz|zstd?)$", "", name.lower())).suffix
 
 
@@ -65,6 +65,7 @@ def find_unused(sizes: Mapping[str, int], splits: Mapping[str, str], *, for_scor
     Training uses the training and validation splits. Scoring uses the test split, or else the validation split.
     """
     others = [name for name in sizes if not is_description(name)]
+    # In a plain folder of texts, a README is text like any other. Beside splits or only tables, it is metadata.
     if not splits and not (others and all(get_suffix(name) in TABLE_SUFFIXES for name in others)):
         return {}
     unused = {name: REASON_METADATA for name in sizes if is_description(name)}

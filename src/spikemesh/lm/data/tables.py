@@ -1,7 +1,8 @@
 """Read the text in one column of a table: JSON Lines or JSON, or, through pyarrow, Parquet or Arrow.
 
-Each reader yields one text per row, which is empty for a null value. A reader raises `DataError` with only the reason,
-and the caller adds the file name.
+`discovery` picks a parser (`JSON_PARSERS` or `iter_columnar_rows`), which yields the rows, and `read_column` turns each
+row into a text. A null value gives an empty text. A `DataError` from here has only the reason, and the caller adds the
+file name.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ COLUMNAR_MAGICS = (PARQUET_MAGIC, ARROW_STREAM_MAGIC)
 MAX_LISTED_COLUMNS = 8
 
 _NOT_TEXT = object()
+"""Stands for a missing column, which is an error, unlike a null value."""
 
 
 def read_column(rows: Iterable[object], column: str) -> Iterator[str]:
-    """Yield the text in `column` of each row. A row that is None, a string or a list of chat turns has no columns."""
+    """Yield the text in `column` of each row. A row that is None, a string or a list of chat turns is used whole."""
     for number, row in enumerate(rows, 1):
         text = _to_text(row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row)
         if text is None:
@@ -124,7 +126,7 @@ def iter_columnar_rows(path: Path, head: bytes, column: str) -> Iterator[object]
                 batches = ipc.open_stream(file)
                 names = batches.schema.names
             for batch in batches:
-                if column not in names:
+                if column not in names:  # One whole row lets `read_column` raise that error.
                     yield from batch[:1].to_pylist()
                     continue
                 values = batch.column(column)
