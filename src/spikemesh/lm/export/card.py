@@ -14,6 +14,7 @@ from spikemesh.run.merged_weights import MergedWeights
 from spikemesh.swarm.codec import compute_run_id
 
 KEY_DIGITS = 16
+"""The number of hex digits that the card shows of a worker's public key."""
 SAFE_PUNCTUATION = " !#$%'()*+,-./:;=?@_~"
 """Characters that can neither end a code span or a table cell nor start an HTML tag or a link."""
 
@@ -61,7 +62,7 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
 
 
 def _sanitize(name: str) -> str:
-    """Make an untrusted name safe inside a code span, by replacing other characters with U+FFFD."""
+    """Make an untrusted name safe inside a code span, by replacing unsafe characters with U+FFFD."""
     return "".join(char if char.isalnum() or char in SAFE_PUNCTUATION else "\ufffd" for char in name).strip() or "-"
 
 

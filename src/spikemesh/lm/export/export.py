@@ -1,4 +1,8 @@
-"""Write a Hugging Face model folder. This is `spikemesh.export_hf` and `spikemesh export --format hf`."""
+"""Write a Hugging Face model folder. This is `spikemesh.export_hf` and `spikemesh export --format hf`.
+
+The folder must load without spikemesh, so it gets copies of two source files: `modeling_spikemesh.py`, and `ngrams.py`,
+which that file imports.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ FILE_NAMES = frozenset(
 CONFIG_FIELDS = (
     *("d_model", "d_ff", "num_layers", "num_groups", "conv_size", "max_event", "gate", "norm"),
     *("fast_weight_heads", "copy_length", "history_length"),
-    "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse different connections.
+    "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse models that connect different neurons.
 )
 """The attributes of `ModelConfig` that go into `config.json`."""
 TOKEN_IDS = {f"{role}_token_id": byte for role, byte in SPECIAL_IDS.items()}
@@ -139,7 +143,10 @@ def _check_destination(out: Path, *, force: bool) -> None:
 
 
 def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
-    """Return the parameters and the shuffles, so that a reader need not derive the shuffles from the seed."""
+    """Return the parameters, and the *shuffles*: the fixed permutations of the inputs of the block-sparse matrices.
+
+    spikemesh derives the shuffles from a seed. Storing them spares the exported code that step.
+    """
     layout = weights.config.layout
     tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}
     for matrix in layout.matrices.values():

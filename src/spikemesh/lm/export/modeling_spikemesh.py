@@ -4,6 +4,9 @@ The model is a stack of residual blocks of leaky integrate-and-fire (LIF) neuron
 token at a time, and keeps a state of fixed size. Each layer's `forward` handles one token. It takes the layer's state,
 and returns its output and the new state.
 
+A neuron's input is its *current*, and what it sends when it fires is an *event*: an integer up to `max_event`, times
+a fixed unit. The constants below must equal those with which spikemesh has trained the model.
+
 Shapes: B batch, L tokens, D model width, N neurons, H fast-weight heads, G groups, W copy window.
 """
 
@@ -113,8 +116,10 @@ def norm(config: SpikemeshConfig, x: Tensor) -> Tensor:
 def fast_weights(x: Tensor, rows: Tensor, previous: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Update and read an associative memory with the delta rule (Schlag et al. 2021), for the inputs `x` [B, H * 97].
 
-    In each group of keys, the one with the highest score wins. The `rows` [B, H, 64, 32] of the `previous` token's
-    winners [B, H, 64, 1] move toward this token's value, and the rows of this token's winners are read.
+    A head's 97 inputs are scores for its 64 keys, a value of 32 numbers, and a gate that sets the strength of a write.
+    In each of 8 groups of keys, the highest score wins. `rows` [B, H, 64, 32] holds one row per key, and `previous`
+    [B, H, 64, 1] flags the previous token's winners. Their rows move toward this token's value, and then the rows of
+    this token's winners are read.
 
     Returns:
         The output [B, H * 32], the new rows, and this token's winners.
@@ -225,12 +230,13 @@ class CopyHead(nn.Module):
     def forward(self, history: Tensor, matches: Tensor, num_generated: int) -> tuple[Tensor, Tensor]:
         """Return logits [B, 256] and the new `matches`, after the last byte of `history`.
 
-        `matches` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W.
+        `matches` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W. Each
+        match votes for the byte that followed it, with a score that depends on its length and decays with its distance.
         """
         recent = history[:, -COPY_WINDOW - 1 :].flip(1)
         matches = (matches + 1).clamp_max(len(self.match_logit)) * (recent[:, 1:] == recent[:, :1])
         lengths = matches
-        if num_generated:
+        if num_generated:  # Against loops, keep only matches that are longer than all those within generated text.
             lengths = lengths * (lengths > lengths[:, :num_generated].amax(1, keepdim=True))
         decay = self.decay_logit.sigmoid() ** torch.arange(1, COPY_WINDOW + 1, device=recent.device)
         scores = F.pad(self.match_logit.clamp_max(MAX_MATCH_LOGIT).exp(), (1, 0))[lengths] * decay

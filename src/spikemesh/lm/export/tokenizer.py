@@ -1,4 +1,7 @@
-"""Describe a byte tokenizer in the format of the `tokenizers` library. A token's ID is its byte."""
+"""Describe the exported model's tokenizer in the format of the `tokenizers` library. A token's ID is its byte.
+
+The model has only 256 tokens, so the special tokens of transformers must reuse the IDs of bytes.
+"""
 
 from __future__ import annotations
 
