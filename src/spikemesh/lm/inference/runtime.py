@@ -1,5 +1,9 @@
 """Run a model with the C runtime (`runtime/spikemesh.h`), without torch.
 
+A `Runtime` holds the weights as a model file, and a `Session` holds the state of one text. C finds the tensors through
+the file's *index*, a table of offsets. A *population* is a layer of neurons, and an *event* is what a neuron sends when
+it fires. The *copy head* raises the logits of bytes that followed earlier occurrences of the latest bytes.
+
 Example:
     runtime = Runtime(read_model_file(path))
     session = runtime.new_session()
@@ -30,7 +34,7 @@ class Runtime:
     """A model that is ready for inference. It is read-only, so threads can share it."""
 
     def __init__(self, weights: ModelWeights, *, weight_format: WeightFormat = "float") -> None:
-        """Use a model file in place if its index is correct, and otherwise copy the weights.
+        """Use the file that `weights` were mapped from if its index is correct, and otherwise build one in memory.
 
         Args:
             weights: The model.
@@ -112,7 +116,7 @@ class Session:
     def sample(self, sampler: Sampler) -> int:
         """Choose the next byte among those that keep the text valid UTF-8, without reading it."""
         top_k = min(sampler.top_k, VOCAB_SIZE)
-        top_p = max(sampler.top_p, 1e-30)  # As a float32, a smaller one could become 0, which keeps all bytes.
+        top_p = max(sampler.top_p, 1e-30)  # A smaller value could round to 0 in float32, which C reads as no limit.
         state = sampler.random_state % (1 << 64)
         byte, sampler.random_state = self._native.sample(sampler.temperature, top_k, top_p, state)
         return int(byte)

@@ -1,6 +1,8 @@
 """Record what happens inside a spiking model while it reads a prompt and continues it.
 
-The recording has the spikes of every population, and the activity of the copy head if the model has one.
+The recording feeds the spike plots of the terminal, the figures and the dashboard. It has the events of every
+*population* (layer of neurons). It also has the output of the *copy head*, if the model has one, which raises the
+logits of bytes that followed earlier occurrences of the latest bytes.
 
 Shapes: L bytes of text (time), N neurons in a population.
 """
@@ -42,7 +44,7 @@ class SpikeTrace:
     prompt_length: int
     """The length of the prompt at the start of `text`. The model generated the rest."""
     spikes: Mapping[str, npt.NDArray[np.uint8]] = field(repr=False)
-    """Events [L, N] by population name, in execution order. They count units, from 0 to the model's `max_event`."""
+    """Events [L, N] by population name, in execution order. 0 is silence, and 1 to `max_event` a spike's size."""
     copy_logits: npt.NDArray[np.float32] | None = field(repr=False)
     """The copy head's additions to the logits [L, L], or None if the model has no copy head.
 
