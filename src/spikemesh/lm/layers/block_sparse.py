@@ -1,5 +1,8 @@
 """Block-sparse linear layers: a fixed shuffle of the inputs, followed by a block-diagonal matrix.
 
+The layers keep their input's memory format. A tensor [length, batch, features] is *feature-major* if the features are
+outermost in memory. A shuffle then copies whole blocks of memory, and each group reads one contiguous matrix.
+
 Shapes: G groups, I inputs, O outputs, T tokens (all leading axes together).
 """
 
@@ -132,7 +135,10 @@ def _multiply(matrices: Tensor, x: Tensor, feature_major: bool) -> Tensor:
 
 
 def _bmm(left: Tensor, right: Tensor) -> Tensor:
-    """Like `torch.bmm`, which on CUDA sends an inner size of 1 to Triton, and then fails without a C compiler."""
+    """Compute `torch.bmm`, but elementwise if the inner size is 1.
+
+    On CUDA, torch sends such a product to Triton, which fails on a machine without a C compiler.
+    """
     return (left * right).contiguous() if left.shape[2] == 1 else torch.bmm(left, right)
 
 

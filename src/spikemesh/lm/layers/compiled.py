@@ -1,4 +1,6 @@
-"""Autograd wrappers around the compiled (C++) CPU kernels.
+"""Autograd wrappers around the compiled (C++) CPU kernels of the neurons and the copy head.
+
+`functional.lif` and `copy_head.CopyHead` use them instead of their slower torch code whenever `has_kernels` is true.
 
 The wrappers take float32 tensors and hand them to the kernels as NumPy views, without copying. Activations have the
 axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
@@ -58,9 +60,10 @@ def _empty_state(x: Tensor) -> Tensor:
 
 
 class CompiledLif(torch.autograd.Function):
-    """Leaky integrate-and-fire (LIF) neurons over a sequence. `functional.lif` describes the arguments.
+    """Leaky integrate-and-fire (LIF) neurons over a sequence. `functional.lif` has the equations.
 
-    It returns the events [L, B, N] and the final potentials [B, N].
+    It takes the input currents `x` [L, B, N], the initial potentials `v0` [B, N] or None for zeros, and each neuron's
+    decay `beta` and `threshold` [N]. It returns the events (spikes) [L, B, N] and the final potentials [B, N].
     """
 
     @staticmethod

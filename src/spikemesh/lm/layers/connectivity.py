@@ -1,7 +1,8 @@
-"""The shuffles of block-sparse layers, and the constants of the norm and the copy head (see `copy_head`).
+"""What the torch layers share with code that must work without torch, such as the model config and `lm.inference`.
 
-This module must not import torch. The model configuration and `lm.inference` import this module, and they must
-work without torch.
+That is the *shuffle*, the fixed permutation of a block-sparse layer's inputs, and the constants of the norm and the
+*copy head*. The copy head finds *matches*, which are earlier occurrences of the latest bytes, and raises the logits of
+the bytes that followed them.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class CausalConv(nn.Module):
 def causal_conv(x: Tensor, weight: Tensor, past: Tensor) -> tuple[Tensor, Tensor]:
     """Compute `CausalConv.forward` with the taps `weight`."""
     length = len(x)
-    if has_kernels(x, weight):
+    if has_kernels(x, weight):  # Float32 tensors on a CPU use the C++ kernel, which wants the channels outermost.
         channels = torch.cat([past.permute(2, 1, 0), x.permute(2, 0, 1)], 1).contiguous()
         y = _CompiledConv.apply(channels, weight)  # type: ignore[no-untyped-call]
         return y.permute(1, 2, 0), channels[:, length:].permute(2, 1, 0).clone()

@@ -12,7 +12,7 @@ can get more weight, and the logit of a byte x grows with its share of the votes
 
 The head learns only K + 3 numbers. `match_logit` holds one log weight per match length, `decay` discounts distant
 matches, `prior` damps the output while the matches are weak, and `gain` scales the output. The output stays between 0
-and `gain`, however often the text repeats itself.
+and `gain`, however often the text repeats itself. The stored parameters are logit(decay) and gain / `COPY_GAIN_SCALE`.
 
 The head plays the role of the induction heads that transformers develop late in training (Olsson et al. 2022), and of
 the match model in compressors such as PAQ.
@@ -74,6 +74,7 @@ class CopyHead(nn.Module):
             return logits
         first = len(tokens) - num_steps
         args = (num_generated, weight, decay, prior, gain)
+        # A chunk is the context up to its end, and the number of its steps. Only the last chunk may have fewer steps.
         ends = [*range(first + CHUNK_TOKENS, len(tokens), CHUNK_TOKENS), len(tokens)]
         chunks = [(tokens[:end], (end - first - 1) % CHUNK_TOKENS + 1) for end in ends]
         return torch.cat([call_with_recomputation(compute_copy_logits, *chunk, *args) for chunk in chunks])
@@ -92,7 +93,7 @@ def compute_copy_logits(tokens: Tensor, num_steps: int, num_generated: int, *par
     weight, decay, prior, gain = params
     max_match = len(weight) - 1
     batch = tokens.shape[1]
-    # A match can start before the first step.
+    # A match can start up to `max_match - 1` tokens before the first step, so those positions are compared too.
     history = _look_back(tokens, min(len(tokens), num_steps + max_match - 1), len(decay))
     match_lengths = _measure_matches(history, max_match)
     if num_generated:

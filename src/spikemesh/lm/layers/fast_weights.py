@@ -63,14 +63,14 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """
     restore_format = to_feature_major if is_feature_major(x) else to_time_major
     x = to_time_major(x)
-    if has_kernels(state):
+    if has_kernels(state):  # A float32 state on a CPU uses the C++ kernel.
         y, state = _CompiledFastWeights.apply(x.float(), state)  # type: ignore[no-untyped-call]
         return restore_format(y.to(x.dtype)), state
     outputs = []
     device_type = x.device.type
     with torch.autocast(device_type, enabled=False) if torch.amp.is_autocast_available(device_type) else nullcontext():
         for part in torch.split(x, CHUNK_TOKENS):
-            # A chunk's intermediate results are over ten times as large as its input, and take few kernels to compute.
+            # The intermediate results are over ten times as large as the input, so the backward pass recomputes them.
             y, state = call_with_recomputation(_forward_chunk, part, state)
             outputs.append(y.to(x.dtype))
         return restore_format(torch.cat(outputs)), state
@@ -97,6 +97,7 @@ def _forward_chunk(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     # How much each row has decayed since the chunk began, [B, H, L, 64]. From token s to token t, a row is multiplied
     # by decay[t] / decay[s].
     decay = ROW_DECAY ** previous_keys.detach().cumsum(2)
+    # The error reads the rows before this token's decay, and the update is added after it.
     read_keys = previous_keys * decay / ROW_DECAY ** previous_keys.detach()
     write_keys = previous_keys / decay
     # update[t] = write_rate[t] * (value[t] - read of the initial rows - read of this chunk's earlier updates)

@@ -6,9 +6,11 @@ an event is a binary spike. Otherwise it is a graded spike, as on Loihi 2 (Orcha
 says how far the potential exceeded the threshold.
 
 The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, every step would allocate a
-gradient for the whole sequence, which takes quadratic time. The loops in this module are the reference implementation
-for the fused kernels in the modules `compiled` (CPU) and `fused` (GPU). They also run on GPUs where the fused
-kernel does not, so they launch few kernels per time step and never wait for the device.
+gradient for the whole sequence, which takes quadratic time.
+
+`lif` uses a C++ kernel on a CPU (`compiled`) and a Triton kernel on a GPU (`fused`). The torch loops in this module are
+the reference for both. They are also the fallback on a GPU where Triton fails, so they launch few kernels per time step
+and never wait for the device.
 
 Shapes: L tokens (time), B batch, N neurons. Activations have the axes [L, B, N], and may be stored with either time or
 neurons as the outermost axis (see `memory_format`).
@@ -213,7 +215,7 @@ def list_lif_cases(dtype: torch.dtype, shape: tuple[int, int, int] = (6, 3, 100)
     beta = random(num_neurons).abs().round() / 2
     inputs = x, random(batch_size, num_neurons), beta, random(num_neurons)
     cases = []
-    for max_event in (1, 7):
+    for max_event in (1, 7):  # binary and graded events
         fused = partial(fused_lif, surrogate_slope=2.0, max_event=max_event)
         plain = partial(_run_loops, max_event=max_event)
         cases.append(Case(f"neurons with max_event={max_event}", fused, plain, inputs))

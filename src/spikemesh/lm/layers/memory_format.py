@@ -1,8 +1,8 @@
 """The two memory formats of activations, whose axes are always [L, B, N]: tokens (time), batch, neurons.
 
 - Time-major tensors are contiguous as [L, B, N], so each time step is one block of memory.
-- Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. A shuffle
-  then copies whole blocks, and each group of a block-sparse layer reads one contiguous matrix.
+- Feature-major tensors are contiguous as [N, L, B], so each neuron's activity is one block of memory. Permuting the
+  neurons then copies whole blocks, and each group of a block-sparse layer reads one contiguous matrix.
 
 The neuron functions in `layers.functional` accept both formats and return their input's format. Elementwise arithmetic
 does too. A model therefore chooses a format once, for its input, and never transposes between layers.

@@ -18,7 +18,11 @@ def rms_norm(x: Tensor) -> Tensor:
 
 
 class _RmsNorm(torch.autograd.Function):
-    """Unlike `F.rms_norm`, this keeps the memory format, and saves only its output, which the next layer saves too."""
+    """The norm with a backward pass by hand: grad_x = scale * (grad_y - y * mean(y * grad_y)).
+
+    Unlike `F.rms_norm`, it keeps the order of the axes in memory, so that later layers need no transpose. It also saves
+    its output instead of its input. That takes no extra memory where the next layer saves the same tensor.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor) -> Tensor:

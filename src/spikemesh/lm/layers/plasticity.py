@@ -1,9 +1,9 @@
 """The expected weight change ("drift") under pair-based spike-timing-dependent plasticity (STDP).
 
-Models are trained by gradient descent. STDP is used only to choose the initial weights (see `model.init`). STDP
-strengthens a synapse when the presynaptic (pre) spike comes before the postsynaptic (post) spike, and weakens the
-synapse when the order is reversed (Song, Miller & Abbott 2000). The weight change dw, as a function of the time lag d,
-is called the STDP *window*:
+Models are trained by gradient descent. STDP is used only by `model.init`, which shifts the initial weights toward zero
+drift. This module holds the parameters. STDP strengthens a synapse (*potentiation*) when the presynaptic (pre) spike
+comes before the postsynaptic (post) spike, and weakens it (*depression*) when the order is reversed (Song, Miller &
+Abbott 2000). The weight change dw, as a function of the time lag d, is called the STDP *window*:
 
     dw = +potentiation * exp(-d / potentiation_tau)      for a pre spike d >= 0 tokens before a post spike
     dw = -depression * exp(-(d - 1) / depression_tau)    for a pre spike d >= 1 tokens after a post spike

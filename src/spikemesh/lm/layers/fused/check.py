@@ -1,7 +1,8 @@
-"""Compare fused operations on a GPU with the plain layers on the CPU, before anything relies on them.
+"""Compare fused (Triton) operations on a GPU with the plain torch layers on the CPU, before anything relies on them.
 
 Triton does not officially support GPUs below compute capability 8.0, such as the T4. It also needs a C compiler at run
-time. Whatever goes wrong, the caller gets a reason and can use the plain layers instead.
+time. Whatever goes wrong, the caller gets a reason and can use the plain layers instead. The callers supply the cases:
+`layers/functional.py` for the neurons, and `model/fused_check.py` for the whole model.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Case(NamedTuple):
 
 
 def draw(generator: torch.Generator, *shape: int) -> Tensor:
-    """Draw multiples of 1/32 between -2 and 2, which are exact in every precision."""
+    """Draw random multiples of 1/32 between -2 and 2, which are exact in every precision."""
     return torch.randint(-64, 65, shape, generator=generator, device="cpu").to(torch.float32) / 32
 
 
@@ -66,7 +67,8 @@ def find_problem(make_cases: Callable[[], Iterable[Case]], device: torch.device,
         torch.OutOfMemoryError: The GPU had no memory left for the comparison.
         SpikemeshError: A kernel has left the GPU unusable for this process.
     """
-    # The caller may be inside autocast, inference mode or an activation checkpoint. A new thread is in none of these.
+    # The caller may be inside autocast, inference mode or an activation checkpoint, which would change the results
+    # or the gradients. These modes are per thread, so the comparison gets a new one.
     with ThreadPoolExecutor(1) as thread:
         comparison = thread.submit(_find_wrong_case, make_cases, device, dtype)
     try:

@@ -1,4 +1,8 @@
-"""The copy head without its tensors of [tokens, distances, batch]. `layers/copy_head.py` has the equations.
+"""The copy head as Triton kernels, which never store the torch version's tensors of [tokens, distances, batch].
+
+A *match* is an earlier position where the text ended in the same bytes as it does now. A match of length n at the
+distance d has the score `weight[n] * decay[d - 1]`, and votes for the byte that followed it. The kernel sums the scores
+per byte, and torch turns these votes into logits.
 
 Shapes: T context tokens, L steps, B batch, D distances, K maximum match length.
 """
@@ -21,7 +25,11 @@ NUM_BYTES = 256
 def fused_copy_head(
     tokens: Tensor, num_steps: int, weight: Tensor, decay: Tensor, prior: Tensor, gain: Tensor
 ) -> Tensor:
-    """Compute the logits [L, B, 256] as `compiled.CompiledCopyHead` does, which describes the arguments."""
+    """Compute the logits [L, B, 256] at the last L positions of `tokens` [T, B], where -1 is padding.
+
+    `weight` is [K + 1], `decay` is [D], and `prior` and `gain` have one element.
+    """
+    # The kernel reads D bytes to look back at, K - 1 bytes in which a match can start, and the L steps.
     num_read = len(decay) + len(weight) - 2 + num_steps
     # Each row's text becomes contiguous, and is padded or cut at its start, so that the kernel needs no bounds checks.
     rows = F.pad(tokens.T.to(torch.int16), (num_read - len(tokens), 0), value=-1).contiguous()

@@ -1,4 +1,9 @@
-"""Fast weights as one recurrent kernel per pass. `layers/fast_weights.py` has the equations.
+"""Fast weights, an associative memory, as one Triton kernel per pass. `layers/fast_weights.py` has the equations.
+
+Each head stores a row of 32 numbers for each of 64 keys, which form 8 groups. A token's 97 inputs to a head are the key
+scores, a value and a write gate. The highest score of each group *wins*. A token moves the rows of the previous token's
+winners toward its value, and then reads the rows of its own winners. A head's state has 2112 numbers: its rows, and 64
+flags for the latest winners.
 
 Shapes: G groups of the matrix that computes the inputs, H heads, L tokens (time), B batch, T = L * B.
 """
@@ -29,10 +34,10 @@ def fused_fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """Run the memory on the padded inputs `x` [G, T, H / G * 104], from the float32 `state` [B, H, 2112].
 
     Returns:
-        The feature-major output [H * 32, L, B] with the dtype of `x`, and the new state.
+        The contiguous output [H * 32, L, B] with the dtype of `x`, and the new state.
     """
     y, state = _FastWeights.apply(x.contiguous(), state.contiguous())  # type: ignore[no-untyped-call]
-    # The kernel's stores would be scattered in this format, and the output is small.
+    # The kernel writes [L, B, H * 32], because its stores would otherwise be scattered. So small a transpose is cheap.
     return y.permute(2, 0, 1).contiguous(), state
 
 
@@ -43,6 +48,7 @@ class _FastWeights(torch.autograd.Function):
         length = x.shape[1] // batch_size
         y = x.new_empty(length, batch_size, num_heads * HEAD_DIM)
         last_state = torch.empty_like(state)
+        # The backward pass undoes the writes, so it needs the rows that each token overwrote, and flags for their keys.
         old_rows = state.new_empty(length, batch_size, num_heads, NUM_KEY_GROUPS, HEAD_DIM)
         written = state.new_empty(length, batch_size, num_heads, NUM_KEYS, dtype=torch.int8)
         _launch_heads("fast_weights.forward", x, last_state, old_rows, written, state=state, y=y)

@@ -1,7 +1,11 @@
-"""A population of LIF neurons, fused with the elementwise work around it:
+"""A layer of leaky integrate-and-fire (LIF) neurons on a GPU, fused with the elementwise work around it:
 
-    events[destination] = LIF(conv(norm(x + branch)))       if it reads the residual stream
-    events[destination] = LIF(norm(x * silu(gate)))         if it is hidden
+    events[destination] = LIF(conv(norm(x + branch)))       `read_stream`, for neurons that read the residual stream
+    events[destination] = LIF(norm(x * silu(gate)))         `read_currents`, for a block's hidden neurons
+
+`model/fused.py` calls these two, and `fused_lif` runs only the neurons, for `functional.lif`. `branch` is what the
+previous layer adds to the stream. Events are the neurons' outputs, and `destination` *shuffles* (permutes) them for the
+next block-sparse matrix. A *lane* is one neuron in one batch row, which the kernel follows through time.
 
 Activations are feature-major: contiguous as [N, L, B], for N neurons, L tokens (time) and a batch of B. A neuron's
 events are then one block of memory, so a shuffle costs nothing: each neuron stores its block where it belongs. States
@@ -31,7 +35,7 @@ BLOCK_SIZE = 256
 
 @dataclass(frozen=True, kw_only=True)
 class Neurons:
-    """The parameters of a population. `functional.lif` describes them.
+    """The parameters of a layer: the decay `beta` and the `threshold` [N], and the options of `functional.lif`.
 
     Attributes:
         destination: The row of the events to which each neuron writes, as int64 [N].
@@ -59,7 +63,7 @@ def read_stream(
 ) -> tuple[Tensor, Tensor, Activity]:
     """Add `branch` to the float32 stream `u`, and run neurons on the sum. The events have the dtype of `branch`.
 
-    `taps` [N, K] and `past` [B, K - 1, N] are those of `CausalConv`.
+    `taps` [N, K] are the convolution's weights, `past` [B, K - 1, N] its earlier inputs, and `v` [B, N] the potentials.
 
     Returns:
         The sum, the convolution's next `past`, and the activity.
@@ -143,7 +147,7 @@ class _Population(torch.autograd.Function):
         currents = norm.add_and_measure(x[:num_neurons], gate, branch, normalize=neurons.normalize)
         past = _make_contiguous(past)
         v0 = v0.contiguous()
-        # In the events' precision, the potential itself would be too coarse near the threshold.
+        # Save potential - threshold. In 16 bits, the potential itself would be too coarse near the threshold.
         excess = torch.empty_like(currents.x, dtype=events.dtype)
         last_past = None if past is None else torch.empty_like(past)
         last_v = torch.empty_like(v0)
@@ -219,7 +223,8 @@ class _Population(torch.autograd.Function):
         grad_x, grad_branch = norm.backward(currents, grad_normed, grad_stream, normalize=neurons.normalize)
         grads = lane_grads.sum(2)
         grad_taps = None if taps is None else grads[2:].T
-        # An earlier part of the population reads only its own rows of `grad_events`, so ours need not be cleared.
+        # This call overwrote its rows of `events`, so their old values should get no gradient. Clearing those rows of
+        # `grad_events` is not needed, because an earlier call that filled the same tensor reads only its own rows.
         return grad_events, grad_x, grad_branch, grad_taps, grad_past, grads[0], grads[1], grad_v0, None, None
 
 

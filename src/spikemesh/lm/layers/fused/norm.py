@@ -1,6 +1,13 @@
 """The passes of an RMS norm that the neuron kernel cannot do, because they sum over all neurons.
 
-Tensors are feature-major: contiguous as [N, L, B], for N neurons, L tokens (time) and a batch of B.
+`neurons.py` calls these functions around its kernel, which multiplies by the norm's `scale` itself. The norm's input,
+`values`, is `x`, `x * silu(gate)`, or `x + branch`, where `branch` is what the previous layer adds to the residual
+stream. The normalized values are the neurons' input *currents*. With means over the neurons:
+
+    scale = 1 / sqrt(mean(values**2) + epsilon)
+    grad_values = grad_normed * scale - values * correction, with correction = scale**3 * mean(values * grad_normed)
+
+Tensors are contiguous as [N, L, B], for N neurons, L tokens (time) and a batch of B.
 """
 
 from __future__ import annotations
@@ -40,7 +47,7 @@ def backward(
     """Differentiate `add_and_measure`.
 
     Args:
-        currents: Its result.
+        currents: The result of `add_and_measure`.
         grad_normed: The gradient of the currents.
         grad_stream: The gradient that `x + branch` gets from later layers, or None if there was no branch.
         normalize: As in the forward pass.

@@ -1,4 +1,8 @@
-"""Block-sparse products of feature-major events, as cuBLAS calls on views. `block_sparse.py` has the plain layer.
+"""The block-sparse matrix products of `model/fused.py`, as cuBLAS calls on views.
+
+A matrix has G blocks, each of which maps one group of inputs to one group of outputs. The inputs are the neurons'
+outputs (*events*), already permuted into their groups and contiguous as [I, L, B]. Each group is thus a contiguous
+matrix, and a product is one `torch.bmm` without a copy. `layers/block_sparse.py` has the plain layer.
 
 Triton is not used here, because its `tl.dot` has no tensor cores on a T4.
 
@@ -39,7 +43,10 @@ def project(events: Tensor, *weights: Weight) -> tuple[Tensor, ...]:
 
 
 class _Project(torch.autograd.Function):
-    """The matrices share one function, so that cuBLAS can add up the gradients of their input in place."""
+    """The matrices share one function, so that cuBLAS can add up the gradients of their input in place.
+
+    The parameters are passed a second time, as arguments of their own, so that autograd gives them their gradients.
+    """
 
     @staticmethod
     def forward(ctx: Any, events: Tensor, weights: tuple[Weight, ...], *_parameters: Tensor) -> tuple[Tensor, ...]:

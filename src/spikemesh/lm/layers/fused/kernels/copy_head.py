@@ -1,7 +1,12 @@
-"""The votes of the copy head. `layers/copy_head.py` has the equations.
+"""The Triton kernels that sum the votes of the copy head. `layers/fused/copy_head.py` launches them.
 
-One program handles a block of distances in one batch row, and carries their match lengths through time. `tokens` starts
-with `num_distances` bytes that are only looked back at, and then `max_match - 1` bytes in which a match can start.
+A *match* is an earlier position where the text ended in the same bytes as it does now. A match of length n at the
+distance d has the score `weight[n] * decay[d - 1]`, and votes for the byte that followed it.
+
+One program handles a block of distances in one batch row, and carries their match lengths through time. A row of
+`tokens` has `num_distances` bytes that are only looked back at, then `max_match - 1` bytes in which a match can start,
+and then the `num_steps` bytes that get votes. Padding is -1. `votes` is [steps, batch, 256], `grad_weight` is [batch,
+max_match + 1], and `grad_decay` is [batch, distances].
 """
 
 import triton
@@ -38,7 +43,7 @@ def _locate_votes(token, distance, matches, step):
     """Return the offsets in [steps, batch, bytes] of the bytes that the matches vote for."""
     byte = tl.load(token - distance + 1, mask=matches, other=0)
     position = step * tl.num_programs(0) + tl.program_id(0)
-    return position.to(tl.int64) * NUM_BYTES + (byte & (NUM_BYTES - 1))
+    return position.to(tl.int64) * NUM_BYTES + (byte & (NUM_BYTES - 1))  # The mask keeps even -1 in bounds.
 
 
 @kernel

@@ -1,6 +1,16 @@
-"""Fast weights, token by token. `layers/fast_weights.py` has the equations.
+"""The Triton kernels of the fast weights, an associative memory. `layers/fused/fast_weights.py` launches them.
 
-One program handles one head in one batch row, and keeps its rows in registers as [groups, keys per group, values].
+Each head stores a row of 32 numbers for each of 64 keys, which form 8 groups. A token's 97 inputs to a head are the key
+scores, a value and a write gate. The highest score of each group *wins*. A token moves the rows of the previous token's
+winners toward its value, and then reads the rows of its own winners. With `flags` as the one-hot winners:
+
+    error = value - mean(flagged rows)
+    flagged rows = ROW_DECAY * flagged rows + error / (1 + (1 + gate)**2)
+    y = 2 * mean(rows of the new winners)
+
+One program handles one head in one batch row, and keeps its rows in registers as [groups, keys per group, values]. A
+state is [batch, heads, rows and then flags]. `y`, `old_rows` and `written` have one *record* per step, batch row and
+head, in that order.
 """
 
 import triton

@@ -1,7 +1,17 @@
-"""LIF neurons with the gate, scaling and convolution of their currents, and the shuffle of their events.
+"""Triton kernels for leaky integrate-and-fire neurons. `layers/fused/neurons.py` launches them.
 
-A *lane* is one neuron in one batch row. It walks through time with its state in registers. `functional._Lif` and
-`conv.CausalConv` have the equations. In the convolution, a name that ends in k refers to a delay of k tokens.
+A *lane* is one neuron in one batch row. It walks through time with its state in registers, and computes:
+
+    current = conv(x * silu(gate) * scale)      without the gate or the convolution if `gate` or `taps` is None
+    v = beta * v + current
+    if v >= threshold: send unit * min(1 + floor((v - threshold) / unit), max_event), and set v = 0
+
+Neuron n stores its events in row `destination[n]`, which shuffles them for the next matrix. The convolution is causal
+and has four taps. In it, a name that ends in k refers to a distance of k tokens.
+
+Shapes, for N neurons, L steps and a batch of B: `x`, `gate`, `events` and `excess` are [N, L, B] with the given
+strides. `scale`, the factor of the RMS norm, is [L, B]. `taps` is [N, 4], and `past`, the convolution's earlier inputs,
+is [3, N, B]. Potentials and `event_counts` are [N, B].
 """
 
 import triton

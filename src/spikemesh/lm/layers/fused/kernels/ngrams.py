@@ -1,4 +1,11 @@
-"""The rows of the embedding tables. `kernels/spiking/ngrams.py` defines them, and has the same constants."""
+"""The Triton kernel that finds each token's row in an embedding table.
+
+A positive `order` n hashes the last n bytes, `WORD` hashes the letters of the current word, and `LINE` counts the bytes
+since the last newline. The hash is a polynomial modulo 2**31, which Knuth's multiplicative hash then scrambles. Its
+constants must equal those in `kernels/spiking/ngrams.py` and the C runtime, or a model would read other rows there.
+
+`context` is [context_length - 1 + steps, batch], with -1 before the start of a text. `rows` is [steps, batch].
+"""
 
 import triton
 import triton.language as tl
@@ -13,10 +20,11 @@ NEWLINE = tl.constexpr(ord("\n"))
 
 @triton.jit
 def _to_word_chars(tokens):
-    lowercase = tokens | 32
+    """Lowercase ASCII letters, keep digits, `_`, `'` and non-ASCII bytes, and map everything else to 0."""
+    lowercase = tokens | 32  # the case bit of ASCII
     is_latin = (lowercase >= 97) & (lowercase <= 122)  # a to z
     is_digit = (tokens >= 48) & (tokens <= 57)
-    is_kept = is_digit | (tokens == 95) | (tokens == 39) | (tokens >= 128)  # also _ and '
+    is_kept = is_digit | (tokens == 95) | (tokens == 39) | (tokens >= 128)
     return tl.where(is_latin, lowercase, tl.where(is_kept, tokens, 0))
 
 

@@ -1,4 +1,14 @@
-"""The passes of an RMS norm over feature-major tensors [N, T]. Each program handles one square tile."""
+"""The Triton kernels of an RMS norm over the N features of each of T tokens. `layers/fused/norm.py` launches them.
+
+The norm's input, `values`, is `x`, `x * silu(gate)` or `x + branch`, and its output is `values * scale`:
+
+    scale = 1 / sqrt(mean(values**2) + epsilon)
+    grad_values = grad_normed * scale - values * correction, with correction = scale**3 * mean(values * grad_normed)
+
+Activations are contiguous as [N, T], and `scale` and `correction` are [T]. Each program handles one square tile, so
+`sums` gets one row [T] per tile of features, and the caller adds up the rows. `grad_stream` is the gradient that `x +
+branch` gets from later layers.
+"""
 
 import triton
 import triton.language as tl
