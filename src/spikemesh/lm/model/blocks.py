@@ -1,4 +1,14 @@
-"""The layers of the spiking language model. `config.py` has the equations on one page.
+"""The layers of the spiking language model, which `module.py` stacks: the embedding, the block and the output head.
+
+A block adds to the residual stream u:
+
+    a    = LIF(conv(norm(u)))
+    x, g = W_in a
+    h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
+    u    = u + W_out h
+
+LIF is a *population* (layer) of leaky integrate-and-fire neurons, and the optional fast weights are an associative
+memory. The matrices are block-diagonal, so a *shuffle* (a fixed permutation) before each lets their groups mix.
 
 Each layer's `forward` takes the state before the first token, and returns the state after the last one. The
 constructors leave the weights at zero, and `init.py` fills them in.
@@ -42,6 +52,7 @@ class Embedding(nn.Module):
         if self.tables:
             ngrams = self.sum_tables([table.lookup_rows(context, length) for table in self.tables])
             u[:, :, : ngrams.shape[2]] += ngrams
+        # For the CPU's C++ kernels, the channels are outermost in memory. Later layers keep that order.
         return to_feature_major(u) if has_kernels(u) else u
 
     def sum_tables(self, rows: list[Tensor]) -> Tensor:

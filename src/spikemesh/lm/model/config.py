@@ -10,13 +10,17 @@ With u as the residual stream, the model computes for each token:
         u    = u + W_out h
     logits = W_head LIF(conv(norm(u))) + copy head
 
-`norm` is an RMS norm without weights, and `conv` is a causal convolution per channel. The matrices of a block are
-block-sparse (see `snn.BlockSparseLinear`). Every matrix multiplies only events, because the real-valued stream passes
-through neurons first. This is the membrane shortcut of MS-ResNet (Hu et al. 2021). The gate is that of SwiGLU (Shazeer
-2020).
+`norm` is an RMS norm without weights, and `conv` is a causal convolution per channel. Each LIF is a *population*
+(layer) of neurons, whose outputs are *events*: spikes of an integer size. Every matrix multiplies only events, because
+the real-valued stream passes through neurons first. This is the membrane shortcut of MS-ResNet (Hu et al. 2021). The
+gate is that of SwiGLU (Shazeer 2020).
 
-The gate, the norms, the tables, the fast weights and the copy head can each be turned off. With `max_event = 1`, that
-leaves a network of binary LIF neurons.
+A block's matrices are block-sparse: a fixed permutation of the inputs (the *shuffle*), and then a block-diagonal matrix
+with 1 / `density` groups. The *fast weights* are an associative memory that every token updates. The *copy head* raises
+the logits of bytes that followed earlier occurrences of the latest bytes.
+
+The gate, the norms, the extra embeddings, the fast weights and the copy head can be turned off. With `max_event = 1`,
+that leaves a network of binary LIF neurons.
 """
 
 from __future__ import annotations
@@ -216,7 +220,7 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
 
 
 def parse_model_config(values: Mapping[str, object]) -> ModelConfig:
-    """Build a config from the untrusted values in a genesis or a model file.
+    """Build a config from the untrusted values in a run's definition or a model file.
 
     Raises:
         UnsupportedFormat: This version of spikemesh does not know one of the keys.

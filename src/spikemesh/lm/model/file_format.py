@@ -1,8 +1,8 @@
 """Read and write model files without torch. docs/design/model-file.md specifies the format.
 
-A model file is a safetensors file with the config in its metadata. A *compact* file holds only the trainable
-parameters, possibly quantized, and an index for the C runtime. A *dense* file holds full matrices. See `weights` for
-the two forms.
+A model file is a safetensors file with the config in its metadata. The model's matrices are block-sparse. A *compact*
+file holds only their nonzero blocks, possibly quantized, and the `shuffle_seed` that says where the blocks lie. It also
+has an *index*, a tensor of settings and offsets from which the C runtime loads it. A *dense* file holds full matrices.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def read_model_file(path: Path) -> ModelWeights:
 
 
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:
-    """Validate the arrays of a compact file. Its index may be stale or missing, so `runtime_file` checks that."""
+    """Validate the arrays of a compact file. The index may be stale or missing: `runtime_file` checks it on use."""
     if weight_format not in get_args(WeightFormat):
         raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}. Upgrade spikemesh")
     layout = config.layout

@@ -1,7 +1,11 @@
-"""The model's forward pass from fused GPU operations. It computes what `blocks.py` and `module.py` do.
+"""The model's forward pass from fused Triton kernels, for training on a GPU.
 
-Activations are feature-major, [N, L, B]. The residual stream travels as two tensors: `u`, and the `branch` that the
-previous layer adds to it. The next layer does that addition while it reads the stream for its norm.
+It computes what `blocks.py` and `module.py` do, with far fewer kernel launches, so a change there must be repeated
+here. *Currents* are the inputs of neurons, and *events* are their outputs. A block-sparse matrix reads its inputs in a
+fixed permutation, the *shuffle*, so each neuron writes its events straight to its `destination` row.
+
+Activations are feature-major: contiguous as [N, L, B]. The residual stream travels as two tensors: `u`, and the
+`branch` that the previous layer adds to it. The next layer does that addition while it reads the stream for its norm.
 
 Shapes: L tokens (time), B batch, D model width, N neurons, T tokens including the earlier text.
 """
@@ -75,12 +79,13 @@ class FusedModel:
         (logits,) = project(events, self._w_head)
         logits = logits.view(length, batch_size, VOCAB_SIZE).float()
         if model.copy_head is not None:
+            # A new text has nothing to copy before its start, so the padding need not be searched.
             searched = tokens.T if state is None else context
             logits = logits + fused_copy_head(searched, length, *model.copy_head.compute_factors(len(searched)))
         return logits.transpose(0, 1), ModelState(context[length:], (*layers, head_state))
 
     def _embed(self, context: Tensor, length: int) -> _Stream:
-        """Look the bytes up by a product, which writes them feature-major and needs no scatter for their gradient."""
+        """Embed the bytes by a one-hot product, whose result is feature-major and whose gradient needs no scatter."""
         embedding = self._model.embedding
         all_bytes = torch.arange(VOCAB_SIZE, device=self.device).view(-1, 1, 1)
         one_hot = (context[-length:].contiguous() == all_bytes).to(self._bytes.blocks.dtype)
@@ -100,7 +105,7 @@ class _FusedBlock:
         self._block = block
         self._input_weights: list[Weight] = [cast_weight(block.w_in.weight, dtype)]
         if block.w_memory is not None:
-            # Padding saves no tensors, so the backward passes of all micro-batches can go through it.
+            # All micro-batches share this padded weight. Its graph saves no tensors, so `backward` can run repeatedly.
             self._input_weights.append(cast_weight(pad_heads(block.w_memory.weight), dtype, is_token_major=True))
         self._w_out = cast_weight(block.w_out.weight, dtype)
 

@@ -1,4 +1,7 @@
-"""The start-up comparison of every kernel that `FusedModel` launches. `layers.fused.check` runs the cases.
+"""Decide whether a GPU may train with the Triton kernels of `FusedModel`, or must use the slower plain layers.
+
+At start-up, `train/device.py` calls `find_fused_problem`. This module pairs each kernel with its plain counterpart, and
+`layers.fused.check` compares their outputs and gradients.
 
 Operations are compared one at a time. In a whole model, rounding would make a few neurons fire differently, and only a
 loose tolerance would pass. The inputs are fixed, and a test checks that none of their potentials is near a threshold.
@@ -84,6 +87,7 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
     """Yield cases that launch every version of every kernel for events of `dtype`."""
     length, batch_size, num_neurons = shape
     random = partial(draw, torch.Generator().manual_seed(0))
+    # `random` is between -2 and 2, so the decays are between 0 and 1.
     beta = (random(num_neurons) + 2.1) / 4.3
     threshold = random(num_neurons) / 3 + 0.31
     neurons = beta, threshold, random(batch_size, num_neurons)
@@ -94,7 +98,7 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
     for name, num_rows in (("the gated neurons", 2 * num_neurons), ("the hidden neurons", num_neurons)):
         yield Case(name, _fused_hidden, _plain_hidden, (random(num_rows, length, batch_size).to(dtype), *neurons))
 
-    # Two batch rows and four heads. An earlier token has filled the memory and chosen winners.
+    # Two batch rows and four heads, after three earlier tokens. The noise spares the memory's 0/1 flags, at its end.
     _, memory = fast_weights(random(3, 2, 4 * HEAD_INPUTS), initial_state(beta, 2, 4))
     memory[:, :, :-NUM_KEYS] += random(2, 4, memory.shape[2] - NUM_KEYS)
     x = random(length, 2, 4 * HEAD_INPUTS).to(dtype)
@@ -107,7 +111,7 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
 
 
 def _describe(beta: Tensor, threshold: Tensor) -> Neurons:
-    """Return neurons whose shuffle moves each event one row down."""
+    """Return neurons that write their events one row down, which tests the kernel's permutation of its output."""
     destination = torch.arange(len(beta), device=beta.device).roll(-1)
     return Neurons(
         beta=beta,
@@ -159,12 +163,12 @@ def _fused_fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _find_rows(lookup: Callable[..., Tensor], text: Tensor) -> list[Tensor]:
-    tables = (LINE, 20), (WORD, 1009), (2, 1 << 24), (7, 18000)
+    tables = (LINE, 20), (WORD, 1009), (2, 1 << 24), (7, 18000)  # Each kind of table, with small and large sizes.
     return [lookup(order, num_rows, text, length=80) for order, num_rows in tables]
 
 
 def _fused_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor) -> list[Tensor]:
-    return [fused_copy_head(text, length, F.pad(weight, (1, 0)), *others)]  # No match has the weight 0.
+    return [fused_copy_head(text, length, F.pad(weight, (1, 0)), *others)]  # Length 0 (no match) gets weight 0.
 
 
 def _plain_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor) -> list[Tensor]:

@@ -2,10 +2,10 @@
 
 The layers run once on a sample of real text, and each part is calibrated on its input just before it runs:
 
-1. A matrix gets random weights with zero mean, so that fluctuations of the input cause the events (Rossbroich, Gygax &
+1. A matrix gets random weights with zero mean, so that fluctuations of the input cause the spikes (Rossbroich, Gygax &
    Zenke 2022). They are scaled to give the output a chosen standard deviation.
-2. The synapses between a block's two populations are balanced under spike-timing-dependent plasticity (STDP), so that
-   STDP would change them little. STDP serves only as this criterion, and training does not use it.
+2. `w_in`, the matrix between a block's two layers of neurons, is shifted so that spike-timing-dependent plasticity
+   (STDP) would change it little. STDP serves only as this criterion, and training does not use it.
 3. Bisection finds the threshold at which each neuron fires at its target rate.
 
 Only one block is in memory at a time, and it runs on the CPU whatever the default device. The same seed gives the same
@@ -39,7 +39,7 @@ from spikemesh.lm.model.weights import Floats, ModelWeights
 Tokens = npt.NDArray[np.int64]
 
 NGRAM_STD = 0.5
-"""Initial standard deviation of the n-gram tables. That of the byte embedding is 1."""
+"""Initial standard deviation of the n-gram tables. The byte embedding starts with 1."""
 TAP_STD = 0.5
 """Initial standard deviation of a convolution's taps, relative to the one main tap of each channel."""
 STREAM_STD = 0.5
@@ -116,7 +116,7 @@ class _Initializer:
     def __init__(self, config: ModelConfig, seed: int, window: StdpWindow | None) -> None:
         self.config = config
         self.window = window
-        # torch's CPU generator would ignore the upper 32 bits of the seed.
+        # NumPy draws the weights, because torch's CPU generator would ignore the upper 32 bits of the seed.
         self.rng = np.random.default_rng(seed)
 
     @torch.no_grad()
@@ -170,6 +170,7 @@ class _Initializer:
 
     def _init_w_memory(self, layer: BlockSparseLinear, events: Tensor) -> None:
         self._init_matrix(layer, events, std=1.0)
+        # The write gate is the last input of each head of the fast weights (the block's associative memory).
         layer.weight[:, :, HEAD_INPUTS - 1 :: HEAD_INPUTS] *= WRITE_GATE_SCALE
 
     def _fill_normal(self, values: Tensor, std: float) -> None:

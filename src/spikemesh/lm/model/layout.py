@@ -3,8 +3,10 @@
 Model files, the optimizer, the runtime and the resource estimates read a `ModelLayout`. `module.py` has the
 computation, and names its parameters in the same way.
 
-A *population* is a layer of neurons, and a *synapse* is a trainable entry of a matrix. The *fan-in* of a matrix is its
-number of synapses per output.
+A *population* is a layer of neurons, and *events* are their outputs. A matrix is block-sparse: it permutes its inputs
+by a fixed *shuffle*, and then each group of outputs reads one group of inputs. Its *compact* form holds only these
+blocks, and its *dense* form is the full matrix. A *synapse* is an entry of a block, and the *fan-in* is the number of
+synapses per output.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class Role(Enum):
     IN = auto()
     """The currents and gates of a block's hidden neurons."""
     MEMORY = auto()
-    """The inputs of a block's fast weights."""
+    """The inputs of a block's fast weights, its associative memory."""
     OUT = auto()
     """What a block adds to the residual stream."""
     HEAD = auto()
@@ -117,13 +119,13 @@ class ModelLayout:
     matrices: Mapping[str, Matrix]
     """The weight matrices by tensor name, in execution order."""
     tensor_shapes: Mapping[str, tuple[int, ...]]
-    """The dense shape of every tensor, by name. That of a matrix is [outputs, inputs]."""
+    """The dense shape of every tensor, by name. A matrix is [outputs, inputs]."""
     table_names: frozenset[str]
     """The names of the lookup tables: the byte embedding and the n-gram tables."""
 
     @cached_property
     def compact_shapes(self) -> Mapping[str, tuple[int, ...]]:
-        """The shape of every tensor's trainable parameters. That of a matrix is [groups, fan-in, fan-out]."""
+        """The shape of every tensor's trainable parameters. A matrix is [groups, fan-in, fan-out]."""
         blocks = {name: (matrix.num_groups, matrix.fan_in, matrix.fan_out) for name, matrix in self.matrices.items()}
         return {**self.tensor_shapes, **blocks}
 

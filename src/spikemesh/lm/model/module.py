@@ -1,8 +1,9 @@
 """A byte-level spiking language model with one time step per token. `config.py` has the equations.
 
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
-construction. The state holds the membrane potentials, the latest inputs of the convolutions, the fast weights, and a
-window of recent bytes for the tables and the copy head.
+construction. The state holds the membrane potentials, the latest inputs of the convolutions, the fast weights (an
+associative memory), and a window of recent bytes. The n-gram embeddings read that window, and so does the *copy head*,
+which raises the logits of bytes that followed earlier occurrences of the latest bytes.
 
 Shapes: B batch, L tokens.
 """
@@ -84,7 +85,8 @@ class SpikingLM(nn.Module):
     The constructor leaves the matrices at zero. Use `initialize` or `from_pretrained` to get a usable model.
 
     `load_state_dict` accepts the state dict of any model with the same config, and the tensors of a float32 model file.
-    It raises `RuntimeError` for weights that belong to other synapses, such as those of another `shuffle_seed`.
+    The matrices are sparse, and `shuffle_seed` chooses which neurons they connect. Weights for other connections raise
+    `RuntimeError`.
 
     Under `torch.autocast`, the matrix products run in half precision while the potentials and the residual stream
     stay in float32. Do not convert the model itself to half precision.

@@ -6,8 +6,9 @@
 | `w_memory` and `head.w_out`                    | 8 bits | 8 bits | output        |
 | embedding or n-gram table [rows, width]        | 8 bits | 8 bits | row           |
 
-All other tensors are small and stay float32. The functions take tensors in their compact form (see `weights`), and do
-not need torch.
+All other tensors are small and stay float32. The functions do not need torch. They take a block-sparse matrix in its
+*compact* form [groups, inputs per group, outputs per group], whose scales are [groups, outputs per group]. Two 4-bit
+values share a byte along the last axis.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ def get_weight_dtype(layout: ModelLayout, name: str, weight_format: WeightFormat
     if weight_format not in get_args(WeightFormat):
         raise ValueError(f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}")
     dtype = WeightDType[weight_format.upper()]
-    if name in layout.table_names:
+    if name in layout.table_names:  # The types are ordered from FLOAT to INT4, so `min` keeps at least 8 bits.
         return min(dtype, WeightDType.INT8)
     matrix = layout.matrices.get(name)
     if matrix is None:
         return WeightDType.FLOAT
     # These matrices are a small part of a large model, and their rounding errors directly reach the logits or
-    # the choice of keys.
+    # the choice of which rows the fast weights (an associative memory) read and write.
     is_sensitive = matrix.role in (Role.HEAD, Role.MEMORY)
     return min(dtype, WeightDType.INT8) if is_sensitive else dtype
 

@@ -1,7 +1,10 @@
 """Provide the C runtime with a file that holds exactly the given `ModelWeights`.
 
-C reads only a file's index, and Python reads only its JSON header. A hostile file could describe a different model in
-each. A file is therefore used in place only if its index equals the one that Python computes.
+`inference.Runtime` first tries `find_runtime_file`, which reuses the memory-mapped file that the weights were read
+from. Otherwise `build_runtime_file` copies them into a file in memory.
+
+C reads a file's *index*, a tensor of settings and offsets, while Python reads its JSON header. A hostile file could
+describe a different model in each. A file is therefore reused only if its index equals the one that Python computes.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ def find_runtime_file(weights: ModelWeights) -> mmap.mmap | None:
         return None
     (json_bytes,) = HEADER_LENGTH.unpack_from(file)
     start = HEADER_LENGTH.size + json_bytes
-    if start % 8:
+    if start % 8:  # The index is int64, and must be aligned.
         return None
     # Compute the index for the places where the arrays really are, and compare it with the one that C would read.
     start_address = np.frombuffer(file, np.uint8).ctypes.data + start

@@ -1,5 +1,7 @@
 """The index that lets the C runtime read a model file without parsing JSON or sampling shuffles.
 
+A *shuffle* is the fixed permutation of a block-sparse matrix's inputs, and a *compact* file stores only the blocks.
+
 The index is the first tensor of a compact file. It is a sequence of 32-bit words: the config, and then each tensor's
 offset and each shuffle, in the order in which `runtime/spikemesh.c` loads them. docs/design/model-file.md specifies it.
 """
@@ -19,7 +21,7 @@ from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 
 INDEX_NAME = "_index"
-"""The tensor is int64 and has this name, because files list tensors by falling element size and then by name."""
+"""Files list tensors by falling element size and then by name, so this name and the dtype int64 put it first."""
 MAGIC = int.from_bytes(b"spik", "little")
 VERSION = 1
 
@@ -28,6 +30,7 @@ def get_file_shapes(config: ModelConfig, weight_format: WeightFormat) -> StoredS
     """Return the dtype and shape of every array in a compact file: the weights, the seed and the index."""
     shapes = get_stored_shapes(config.layout, weight_format)
     num_shuffled = sum(entry.num_inputs for entry in _iter_entries(config) if isinstance(entry, Matrix))
+    # An offset takes two words, and two words make one int64.
     num_words = len(_list_settings(config, weight_format)) + num_shuffled + 2 * len(shapes)
     shapes[INDEX_NAME] = np.dtype(np.int64), ((num_words + 1) // 2,)
     shapes[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()

@@ -1,8 +1,8 @@
-"""The state dict hooks of `SpikingLM`.
+"""The state dict hooks of `SpikingLM`, which keep weights from being loaded into the wrong connections.
 
-The blocks of a matrix have the same shape for every `shuffle_seed`, but connect different neurons. A state dict
-therefore holds the seed as a scalar, and loading checks it. A dense matrix needs no seed, because the positions of its
-nonzero weights say which neurons are connected.
+The model stores only the nonzero blocks of its sparse matrices. The blocks have the same shape for every
+`shuffle_seed`, but connect different neurons. A state dict therefore holds the seed as a scalar, and loading checks it.
+A dense matrix needs no seed, because the positions of its nonzero weights say which neurons are connected.
 """
 
 from __future__ import annotations
