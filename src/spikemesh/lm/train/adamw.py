@@ -42,7 +42,8 @@ class AdamW:
         self.exp_avg_sq: dict[str, Tensor] = {}
         """The float32 first and second moments of the gradient, by parameter name."""
         self._quantized: dict[str, QuantizedMoments] = {}
-        self._vectors: dict[str, list[Tensor]] = {}  # Each saved vector is the concatenation of its buffers.
+        self._vectors: dict[str, list[Tensor]] = {}
+        """For each key of `state()`, such as `adam.exp_avg`, the tensors that are concatenated under it."""
         quantized_names = select_quantized(model.config.layout, train_config.moment_bits)
         for name, values in self._parameters.items():
             self._groups.setdefault(_get_param_group(name, model.config, train_config), []).append(name)
@@ -75,7 +76,8 @@ class AdamW:
         """Raise each second moment of the output head to at least the mean of all of them.
 
         Adam takes full-size steps even against a byte that this worker's text lacks, although that gradient is tiny.
-        Workers without a byte would thus outvote the one that needs it. Decision 060 has the experiments.
+        When updates are merged, workers without a byte would thus outvote the one that needs it. A larger second moment
+        shrinks those steps. Decision 060 has the experiments.
         """
         moments = self.exp_avg_sq[HEAD_NAME]
         moments.clamp_(min=moments.mean())
@@ -83,7 +85,7 @@ class AdamW:
     def step(self, lr: float) -> None:
         """Update the parameters from their gradients, and then clear the gradients."""
         beta1 = self._train_config.beta1
-        if self.in_swarm and self._train_config.swarm_beta1:  # The outer step then adds momentum of its own.
+        if self.in_swarm and self._train_config.swarm_beta1:  # The outer optimizer adds momentum too.
             beta1 = self._train_config.swarm_beta1
         for group, names in self._groups.items():
             options = {

@@ -1,6 +1,7 @@
 """Compare one small training step on a device with the same step on the CPU in fp32.
 
 A faulty driver or kernel can give plausible losses while it computes wrong updates, which would harm everybody's model.
+A worker therefore calls `check_device` before it trains on a GPU.
 
 The step uses a small model with the same parts as the run's, and a made-up text. Its cost and its result therefore
 depend neither on the model's size nor on the dataset.
@@ -34,8 +35,8 @@ MAX_ERROR = 0.4
 """The limits within which a device agrees with the CPU.
 
 They are loose, because rounding makes a few neurons near their threshold fire differently. On a CPU under autocast,
-the worst tensor of any preset was off by 4 % in fp16 and 12 % in bf16, and that of 50 random configs by 29 % in bf16.
-Matrix products that were a fifth too large gave 51 %.
+the worst tensor of any preset was off by 4 % in fp16 and 12 % in bf16, and the worst of 50 random configs by 29 % in
+bf16. Matrix products that were a fifth too large gave 51 %.
 """
 
 

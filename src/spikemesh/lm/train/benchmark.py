@@ -1,4 +1,4 @@
-"""Measure the speed and the peak memory of training on one device."""
+"""Measure the speed and the peak memory of training on one device, for the benchmark of `spikemesh doctor`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from spikemesh.utils.units import nats_to_bits
 
 SAMPLE_SEQUENCES = 2
 SAMPLE_SEQ_LEN = 128
-"""The shape of the batch for calibrating the model. It is small, because a CPU runs it."""
+"""The shape of the batch on which the initial weights are calibrated. It is small, because a CPU runs it."""
 
 
 class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):

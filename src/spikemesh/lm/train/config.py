@@ -68,13 +68,11 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         return self.num_rounds * self.inner_steps
 
     def compute_max_change(self, total_lr: float) -> float:
-        """Return the self-check's limit on the root-mean-square change of the weights in one round.
+        """Return the limit on the root-mean-square change of the weights in a round, above which an update is withheld.
 
-        On average, Adam moves a weight by at most the learning rate per step. Weight decay adds at most `weight_decay`
-        times as much for weights of size 1. The factor 2 is a safety margin.
-
-        Args:
-            total_lr: The sum of the learning rates of the round's steps.
+        On average, Adam moves a weight by at most the learning rate per step, and `total_lr` is the sum of the round's
+        learning rates. Weight decay adds at most `weight_decay` times as much for weights of size 1. The factor 2 is a
+        safety margin.
         """
         return 2 * (1 + self.weight_decay) * total_lr
 

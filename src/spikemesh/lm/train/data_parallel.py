@@ -1,9 +1,12 @@
 """Data parallelism for the built-in trainer, so that the processes of `torchrun` form one worker.
 
-Rank 0 runs the node, and owns the dataset and both optimizers. In each step it broadcasts the weights and the batch,
+Rank 0 runs the node, and owns the dataset and the optimizers. In each step it broadcasts the weights and the batch,
 every rank computes the gradient of its share of the rows, and rank 0 receives their sum. That is as much traffic as
 DDP's all-reduce. Unlike with the DDP wrapper, each rank can repeat its backward pass after running out of memory or
 overflowing fp16. The other ranks also need no code for merging, resuming or rolling back.
+
+The other ranks wait in `follow` for rank 0's messages: `_Setup` builds the model, `_Step` computes a gradient, and
+`_Reset` forgets the recurrent state that is carried between steps.
 """
 
 from __future__ import annotations
@@ -71,7 +74,10 @@ def send_setup(
 
 @contextmanager
 def _share_errors(ranks: Ranks) -> Iterator[None]:
-    """Tell the other ranks whether the block has failed. They would otherwise see only a closed connection."""
+    """Tell the other ranks whether the block has failed. They would otherwise see only a closed connection.
+
+    `gather` is a collective, so each rank calls it exactly once: with its problem, or with "" after a success.
+    """
     try:
         yield
     except SpikemeshError as error:

@@ -1,6 +1,8 @@
 """Choose the device, the precision and the micro-batch size for training a model on this machine.
 
 These choices are local. They change a worker's results only through rounding, so the workers of one run may differ.
+`plan_training` starts from the whole batch, and halves it until the estimated memory fits. *Fused* means that a GPU
+runs the model with Triton kernels instead of the plain torch layers.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ SMALL_MODEL_PARAMETERS = 1 << 21
 MIN_FUSED_MICRO_BATCH = 16
 """With fewer sequences, a neuron's 16-bit values at one token do not fill the 32 bytes that a GPU reads at once."""
 JUDGING_COPIES = 2
-"""To judge a guest's update, a sealer holds the flat weights and the C runtime's copy of them."""
+"""To test the update of a guest (an uninvited worker), a sealer holds the weights and the C runtime's copy of them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,8 +180,8 @@ def iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
     plan: DevicePlan | None = largest
     while plan is not None:
         yield plan
-        # Checkpointing adds a third to a step. Halving the micro-batch can cost a GPU more: without fused kernels, its
-        # time goes into launches, whatever their size, and with them, it would read memory in too small pieces.
+        # Checkpointing adds a third to a step, so try it first where halving the micro-batch costs more. Without fused
+        # kernels, halving doubles the kernel launches, which limit a GPU. With them, it makes memory reads too small.
         if plan.device != "cpu" and (not plan.fused or plan.micro_batch <= MIN_FUSED_MICRO_BATCH):
             yield replace(plan, checkpointing=True)
         plan = plan.shrink()

@@ -1,4 +1,4 @@
-"""Measure a model's next-byte loss on held-out text, in nats per byte.
+"""Measure a torch model's next-byte loss on held-out text, in nats per byte, for the trainer and the demo.
 
 Each sequence starts from the initial neuron state. `spikemesh.lm.inference.score_documents` instead carries the state
 through whole documents.

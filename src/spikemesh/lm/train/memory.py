@@ -1,6 +1,12 @@
 """Estimate the memory that training needs, from the configs alone. This module does not need torch.
 
-`run/capacity.py` estimates what a node needs apart from training.
+`train/device.py` chooses a micro-batch from these estimates, and `lm/size.py` reports them. `run/capacity.py` estimates
+what a node needs apart from training.
+
+The activation terms count the tensors that `model/blocks.py` or `model/fused.py` keep alive, so they must change with
+that code. A bare factor is in bytes per element: 4 is one float32 tensor, and 12 is three. `value_bytes` is 2 or 4, for
+the tensors that a matrix reads or writes. The *stream* is the residual stream, and *currents* and *events* are the
+inputs and outputs of neurons.
 
 The coefficients are checked against live tensors on the `meta` device (tests/lm/train/test_gpu_path.py), and against
 real processes (`python -m benchmarks ten_billion`). They count private memory, and not the files that a process has
@@ -37,9 +43,10 @@ COPY_CHUNK_TOKENS = 256
 
 
 def tune_allocator(layout: ModelLayout) -> None:
-    """Keep freed memory for the next step, except for the large tensors of a model like `1b` or larger.
+    """Make the allocator keep freed blocks of up to 1 GiB, because getting them from the OS again slows each step.
 
-    Gradients fit badly into the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
+    Above 67 million parameters, as in the preset `1b`, only blocks of up to 8 MiB are kept. Gradients fit badly into
+    the gaps that activations leave, so keeping everything costs such a model up to gigabytes.
     """
     keep_freed_memory(8 << 20 if layout.num_parameters > 1 << 26 else 1 << 30)
 
@@ -54,7 +61,7 @@ def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
     """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
 
     Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
-    moments of such rows next to those of frequent rows. Neither is the output head, whose moments may get a floor.
+    moments of such rows next to those of frequent rows. Nor is the output head, whose moments `AdamW` may clamp.
     """
     if moment_bits != 8:
         return set()
@@ -129,6 +136,7 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     stream = (4 + value_bytes) * config.d_model  # both of its parts
     currents = value_bytes * (2 if config.gate else 1) * config.d_ff
     input_neurons = stream + value_bytes * config.d_model  # the summed stream, the potentials and the events
+    # A fast-weight head saves its inputs, its output, the float32 rows that it overwrites, and a flag for each key.
     head_record = value_bytes * (HEAD_INPUTS + HEAD_DIM) + 4 * NUM_KEY_GROUPS * HEAD_DIM + NUM_KEYS
     block = input_neurons + currents + 2 * value_bytes * config.num_hidden + config.fast_weight_heads * head_record
     saved = config.num_layers * (stream if checkpointing else block)

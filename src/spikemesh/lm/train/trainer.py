@@ -1,7 +1,9 @@
 """The built-in trainer: the spiking model, AdamW and an ordinary training loop.
 
-`Trainer.run` takes steps on this worker's part of the dataset, and calls the step hook after each. Everything that
-concerns rounds and other workers is left to the hook and to the `Learner`, which `attach` uses too.
+`Trainer.run` takes steps on this worker's part of the dataset, and calls the step hook after each. The hook decides
+when a round ends or other workers' updates are due. The `Learner` then does that work with the *outer optimizer*, which
+turns the change of the weights into an update. On a CUDA device, it works in the background on a `Mirror`, a copy of
+the weights in main memory.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -39,10 +41,14 @@ from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
 
 MIN_FLOOR_TOPK = 0.25
-"""With sparser updates, the head's second moments get no floor. At top 1/64, it raised the loss even on equal data."""
+"""The fraction of the weights that an update must send for `AdamW.floor_head_moments` to be used.
+
+That floor keeps workers whose text lacks a byte from outvoting those that need it. But with updates of 1/64 of the
+weights, it raised the loss even when all workers had the same data.
+"""
 
 FOREGROUND_DEVICES = ("cpu", "mps")
-"""These devices train in main memory, where the copies for background jobs would crowd out the model."""
+"""These devices train in main memory, where a `Mirror` would crowd out the model. They do without one."""
 
 
 class Trainer(LocalModel):
@@ -173,7 +179,7 @@ class Trainer(LocalModel):
         return RoundSummary(max_change)
 
     def compute_loss(self, theta: Vector) -> float:
-        """Return the loss on one held-out batch, in nats per byte."""
+        """Return the loss on one held-out batch, in nats per byte. The learner has loaded `theta` into the model."""
         assert self._held_out is not None
         seq_len = self.train_config.seq_len
         num_bytes = seq_len * self.train_config.batch_size
@@ -214,7 +220,7 @@ class DeviceWeights:
         self.trainable[name].detach().copy_(values)
 
     def stash(self) -> None:
-        """Copy the weights on their device. Between steps, the gradients have left exactly that much room."""
+        """Save the weights on their device for `unstash`. Between steps, the freed gradients leave that much room."""
         with explain_out_of_memory():
             self._stash = {name: values.detach().clone() for name, values in self.trainable.items()}
 
