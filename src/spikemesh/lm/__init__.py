@@ -12,7 +12,7 @@ Training it in a run:
     create: Creates a run from new or pretrained weights.
     worker, dataset: Load and recognize the dataset, build the trainer, and run its loop for a node.
     model_functions: What a node needs from the model, even if it does not train.
-    evaluator: Measures the held-out loss by which the admin judges updates.
+    evaluator: Measures the held-out loss by which sealers and the admin judge updates.
     size, planner: Estimate the cost of a model and of a whole run, without building either.
 
 Using a trained model:

@@ -1,7 +1,13 @@
-"""Create a run that trains the spiking model, from new or from pretrained weights.
+"""Create a run that trains the spiking model. `spikemesh init` and `spikemesh.create` call `create_requested_run`.
 
-New weights are *calibrated*: each neuron's firing threshold is set so that, on a sample of the dataset, the neuron
-fires at the spike rate that the model config asks for.
+A new run's folder holds the initial weights, the first node's options, and the *genesis*: the run's immutable
+definition, with its configs. The weights come from one of three sources:
+
+- New weights (`create_run`) are random, and then *calibrated*: each neuron's firing threshold is set so that, on a
+  sample of the dataset, the neuron fires at the rate that the model config asks for.
+- A trained spiking model (`create_run_from_model`) is read from a file or from an earlier run. An earlier run also
+  passes on its training config and its node's options.
+- An earlier run of a user's own model, trained with `attach`, is handed to `diloco`.
 """
 
 from __future__ import annotations
@@ -54,7 +60,7 @@ from spikemesh.utils.progress import SILENT, Progress
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
 MAX_CALIBRATION_LENGTH = 256
-"""The longest calibration sequence. STDP balancing needs memory for each pair of positions."""
+"""The longest calibration sequence. One step of the initialization needs memory for each pair of positions."""
 MAX_CALIBRATION_ACTIVATIONS = 1 << 25
 """A wide model is calibrated on shorter sequences, so that tokens times neurons per block stay below this number."""
 BYTES_PER_ACTIVATION = 24
@@ -211,7 +217,7 @@ def get_max_calibration_length(config: ModelConfig) -> int:
 
 def estimate_init_bytes(config: ModelConfig, num_tokens: int) -> int:
     """Estimate the peak memory of a process that runs `store_initial_weights` on a sample of `num_tokens`."""
-    # The tables stay in memory, and a block is freed only after the next one has been created.
+    # The embedding tables stay in memory, and a block is freed only after the next one has been created.
     resident = config.replace(num_layers=min(2, config.num_layers))
     activation_bytes = BYTES_PER_ACTIVATION * num_tokens * (config.d_model + config.num_hidden)
     return PROCESS_BYTES + WEIGHT_BYTES * resident.layout.num_parameters + activation_bytes
@@ -244,7 +250,7 @@ class PretrainedModel:
             TicketError: If `source` has no model.
             InvalidData: If the file does not contain a spikemesh model.
         """
-        # Merging a run's weights is slow, so that waits until the preset and the overrides have been checked.
+        # Computing a run's weights is slow, so they are read only after the preset and the overrides are checked.
         folder = RunFolder(get_run_folder(source))
         file_weights = None if folder.has_genesis else read_model(source)
         config = read_model_config(folder.read_genesis()) if file_weights is None else file_weights.config
@@ -323,7 +329,10 @@ def create_run_from_model(
     public: bool = False,
     progress: Progress = SILENT,
 ) -> None:
-    """Create a run in `folder` that starts from the weights of `model`. See `create_run` and `Genesis.dataset`."""
+    """Create a run in `folder` that starts from the weights of `model`. `create_run` describes the other arguments.
+
+    `dataset` is `STANDARD_LIBRARY` if workers train on that by default, or "" if each must bring its own text.
+    """
     folder.require_new()
     weights = model.weights
     configs = Preset(weights.config, model.train_config, model.outer_config)

@@ -1,8 +1,11 @@
 """Describe a node's dataset, and recognize it after a restart even if it was edited meanwhile.
 
-A fingerprint stores hashes of the first bytes of some of the dataset's documents. People append to their files and
-correct them, and the edited files should still count as the same dataset. A document therefore counts as unchanged as
-long as its first bytes are unchanged.
+`worker.py` logs the descriptions at each start. It also saves a *fingerprint* of the dataset, so that a restarted node
+does not silently train on other files that have appeared at the same path.
+
+A fingerprint stores hashes of the first bytes of some documents (files, or rows of a table). People append to their
+files and correct them, and the edited files should still count as the same dataset. A document therefore counts as
+unchanged as long as its first bytes are unchanged.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ PREFIX_BYTES = 4096
 
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
+"""The most names, and the most reasons for skipping, that a message lists."""
 
 STANDARD_LIBRARY = "python-stdlib"
-"""`Genesis.dataset` of a run that was created without a dataset, and so trains on Python's standard library."""
+"""The dataset's name in a run that was created without one, and so trains on Python's standard library."""
 
 
 def make_fingerprint(data: str, corpus: Corpus) -> DatasetFingerprint:
@@ -84,7 +88,10 @@ def describe_dataset(corpus: Corpus) -> Notice:
 
 
 def describe_shard(config: NodeConfig, num_bytes: int, corpus: Corpus, previous: DatasetFingerprint | None) -> Notice:
-    """Describe a shard of `num_bytes`. `previous` is the fingerprint of the dataset as it was at the last start."""
+    """Return the event that describes this worker's shard, its `num_bytes` of the training text.
+
+    `previous` is the fingerprint from the last start, if any. The event says what has changed since then.
+    """
     num_dataset_bytes = _count_bytes(corpus)
     num_new_bytes = 0 if previous is None else max(0, num_dataset_bytes - previous.num_bytes)
     changed_documents = [] if previous is None else _find_changed(previous, corpus)[:MAX_LISTED]

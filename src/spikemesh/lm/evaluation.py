@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from spikemesh.run.handle import Run
 
 MAX_NATS_PER_WORD = math.log(sys.float_info.max)
+"""Above this loss, the word perplexity would overflow a float."""
 
 
 class Evaluation(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,9 @@
-"""The evaluator with which the admin judges updates: the held-out loss of a flat parameter vector, without torch."""
+"""Build the function that maps a flat parameter vector to its held-out loss, in nats per byte, without torch.
+
+A sealer uses it to test an update from a guest (a worker without an invite) before that update counts. The admin's
+commands use it to measure what updates have done to the model. Both compare losses, so every call scores the same
+sample of text.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,9 @@ MAX_SAMPLE_COST = 1 << 34
 
 
 def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
-    """Return an evaluator on a fixed sample of `config.eval_data`, or else of the dataset's held-out part.
+    """Return an evaluator for the run that `genesis` defines, on a node with the options `config`.
+
+    The sample comes from `config.eval_data` if that is set, and otherwise from the held-out part of the training data.
 
     Raises:
         DataError: If the text cannot be read.
@@ -39,13 +46,14 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
     text = corpus.held_out_text
     if config.eval_data and not corpus.has_validation_split:
-        text = corpus.train_text  # Nobody trains on this dataset, so the sample may come from its larger part.
+        # `Corpus.load` splits every dataset. The node does not train on `eval_data`, so take the larger part.
+        text = corpus.train_text
     sample = [
         row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
     ]
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
-        # A poisoned model can overflow. Its loss is then infinite or NaN.
+        # A poisoned model can overflow. The loss is then infinite or NaN, for which a sealer refuses the update.
         score = score_documents(Runtime(ModelWeights.from_flat(model_config, theta)), sample)
         return score.total_nats / score.num_bytes
 

@@ -1,6 +1,8 @@
-"""Load a model from a file or a run's folder.
+"""Load a spiking model from whatever source a user names, for generating, evaluating, exporting or fine-tuning.
 
-`model.file_format` reads and writes the files themselves.
+A model file is read by `model.file_format`. A run's folder holds no such file: the config comes from its *genesis* (the
+run's immutable definition), and the weights are computed from its updates. A *restore point* is an older model of a
+run, which a node keeps as a .zip file in its folder.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     """Return a run's model config.
 
     Raises:
-        ModelMismatch: If the run trains an attached model, which has no config.
+        ModelMismatch: If the run trains a user's own model through `attach`, and so has no such config.
         InvalidData: If this version of spikemesh cannot build the model.
     """
     from spikemesh.diloco.model_functions import refuse_attached_model  # This is slow to import.
@@ -72,7 +74,7 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
 
 
 def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None]:
-    """Read a model as `read_model` does. For a run's folder, also return the digest and the updates of that model."""
+    """Read a model as `read_model` does. For a run, also return its `MergedWeights`, which list the updates."""
     from spikemesh.lm.model import read_model_file
 
     source = find_model(source)

@@ -1,10 +1,12 @@
-"""The merge functions of `checkpoint`, extended to compact model files.
+"""The functions `merge`, `preview` and `verify` of `checkpoint`, extended to spikemesh's compact model files.
 
-A compact file holds only the trainable parameters, whose positions in the weight matrices follow from its config (see
-`model.weights`). Files that have the same positions are merged as they are stored, after dequantizing. Otherwise, each
-compact file is expanded to dense matrices while it is read, and the result is a dense file.
+`checkpoint` merges tensors element by element, so equal indices must mean the same weight in all files. A *compact*
+file stores only the nonzero blocks of its block-sparse matrices, and its config says where those blocks lie. Files with
+the same blocks are merged as they are stored, after dequantizing. Otherwise, each compact file is expanded to full
+matrices while it is read, and the result is a *dense* file.
 
-The index for the C runtime is never merged. It is removed from the inputs, and computed anew for the output.
+A compact file also has an *index*, a tensor of settings and offsets for the C runtime. The index is never merged. It is
+removed from the inputs, and computed anew for the output.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -> Conversion:
-    """Bring spikemesh models into a form in which equal indices are the same synapse. This is a `Converter`."""
+    """Return views of the files in which equal indices are the same weight. `checkpoint` calls this before merging.
+
+    `models` are the merge's sources and its base, and `mask` is its mask file, if any. The views have that order.
+    """
     files = [*models] if mask is None else [*models, mask]
     configs = {model.path: config for model in models if (config := read_config(model)) is not None}
     _require_same_architecture(configs)
@@ -58,7 +63,8 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
 
 
 def _remove_index(file: Checkpoint) -> Checkpoint:
-    if SHUFFLE_SEED_NAME not in file.tensors:  # Another kind of model may use the index's name for anything.
+    # Only spikemesh's models have a shuffle seed. Another kind of model may use the index's name for anything.
+    if SHUFFLE_SEED_NAME not in file.tensors:
         return file
     return replace(file, tensors={name: tensor for name, tensor in file.tensors.items() if name != INDEX_NAME})
 
@@ -177,11 +183,12 @@ class _Reader:
         return lambda start, stop: values[start:stop]
 
     def read(self, name: str, start: int, out: memoryview) -> None:
+        """Fill `out` with the bytes of the tensor `name` from the byte offset `start`, by computing whole rows."""
         with self._lock:
             get_rows = self._open_cached(name)
         row_bytes = 4 * math.prod(self.shapes[name][1:])
         first_row, offset = divmod(start, row_bytes)
-        rows = get_rows(first_row, -(-(start + len(out)) // row_bytes))
+        rows = get_rows(first_row, -(-(start + len(out)) // row_bytes))  # The division rounds up.
         np.frombuffer(out, np.uint8)[:] = rows.reshape(-1).view(np.uint8)[offset : offset + len(out)]
 
 

@@ -1,4 +1,8 @@
-"""The functions through which a run evaluates, samples and loads the spiking model. Only loading needs torch."""
+"""The functions through which a node evaluates, samples and loads the spiking model. Only loading needs torch.
+
+`run` must not import `lm`, so it receives them as `SPIKING_MODEL`. The sample is for the dashboard: a short generated
+text, and a *raster* that shows which neurons fired at each of its bytes.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,11 @@ TEMPERATURE = 0.6
 RASTER_BYTES = 120
 RASTER_NEURONS = 32
 RASTER_LAYERS = 8
+"""The raster covers the first `RASTER_BYTES` of the text, and evenly spaced neurons of evenly spaced layers."""
 
 
 def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_updates: int) -> ModelSample:
-    """Sample the model whose flat parameter vector is `theta`. This does not import torch.
+    """Sample the model whose flat parameter vector is `theta`. `digest`, the model's hash, labels the sample.
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
@@ -37,7 +42,7 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
     for index in spread_indices(len(names), RASTER_LAYERS):
         name = names[index]
         levels = trace.spikes[name][trace.prompt_length :]
-        # The raster has a string for each of a few neurons, with one digit per byte of text.
+        # The raster has a string for each of a few neurons, with one digit per byte: 0 (silent) to 3 (strong).
         neurons = spread_indices(levels.shape[1], RASTER_NEURONS)
         digits = shade_events(levels)[:RASTER_BYTES, neurons] + ord("0")
         raster = tuple(neuron.tobytes().decode() for neuron in digits.T)

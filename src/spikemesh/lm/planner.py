@@ -1,8 +1,9 @@
-"""Estimate what a run asks of each worker, how long it takes, and what limits its size.
+"""Estimate what a run asks of each worker, how long it takes, and what limits its size. This is `spikemesh plan`.
 
-Every node receives and merges every update. A node's traffic and merge time per round therefore grow with the number of
-workers, while its training time does not. A resource *saturates* at the swarm size at which one round's updates
-take longer than a round. All workers are assumed to be alike and always online.
+Every node downloads every update, and *merges* it into the accumulator, its integer sum of all updates. A node's
+traffic and merge time per round therefore grow with the number of workers, while its training time hardly does. The
+three work in parallel, so the slowest sets the length of a round. All workers are assumed to be alike and always
+online.
 
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
@@ -32,15 +33,19 @@ PASS_S_PER_PARAMETER = 25e-9
 MERGE_S_PER_VALUE = 10e-9
 """Merging a batch of updates takes one pass over the accumulator, and some time for each value that they send."""
 MERGE_BATCH = 32
+"""The most updates that share one such pass."""
 MERGES_PER_UPDATE = 2
-"""A node adds an update when it arrives, and adds it to the sealed accumulator when a manifest lists it."""
+"""A node adds an update to its current sum on arrival, and to the sum of the history when a manifest lists it."""
 PUBLISH_S_PER_PARAMETER = 150e-9
-"""Computing an update and saving the training state, once per round. A GPU trains on for `MAX_LAG` of a round."""
+"""The time for computing an update and saving the training state, once per round.
+
+A GPU goes on training meanwhile, for up to the fraction `MAX_LAG` of a round, and then waits.
+"""
 ROUND_COPY_S_PER_PARAMETER = 20e-9
 REBASE_COPY_S_PER_PARAMETER = 2e-9
-"""A GPU waits while its state is copied at the end of a round, and its weights after a rebase."""
+"""A GPU waits while its state is copied at the end of a round, and while its weights are copied after a rebase."""
 REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
-"""A rebase applies the other workers' updates, but at most once per interval."""
+"""The shortest time between two rebases. A rebase adds the other workers' updates to the weights in training."""
 
 STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "moment_bits"
 """The training options that change the work of a step. Others, such as the learning rate, leave its speed alone."""
@@ -58,7 +63,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         data_gb: The text that all workers together train on. None trains for the preset's number of rounds.
         tokens_per_s: Each worker's measured training speed. None uses the estimate for a T4, if there is one.
         keep_gb: Each node's disk budget for updates.
-        restore_gb: Each node's disk budget for restore points.
+        restore_gb: Each node's disk budget for restore points, which are copies of older models.
     """
 
     num_workers: int
@@ -109,12 +114,13 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int
     """The peak size of a worker's folder, including the stored updates and the restore points."""
     follower_disk_bytes: int
+    """The same for a node that does not train."""
     restore_bytes: int
     """The part of both that a full set of restore points takes."""
     traffic_bytes: int
     """What a node downloads per round. On average it uploads as much, because each download is a peer's upload."""
     join_bytes: int
-    """What a node downloads if it joins at the end of the run: initial weights, a snapshot and the unsealed updates."""
+    """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
@@ -225,7 +231,7 @@ def _estimate_timing(
 
 
 def _estimate_unsealed_bytes(footprint: Footprint) -> int:
-    """Estimate the size of the updates that accumulate before a sealer seals them."""
+    """Estimate the largest size of the tail. A sealer seals when the tail reaches a limit in bytes or in updates."""
     return min(SEAL_DELTAS * max_delta_bytes(footprint.num_parameters), SEAL_RECORDS * footprint.update_bytes)
 
 

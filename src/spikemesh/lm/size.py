@@ -2,6 +2,10 @@
 
 Everything is derived from the configs. No weights are allocated, so the estimate is fast for any model size. The memory
 for training comes from `train/memory.py`, and a node's other needs from `run/capacity.py`.
+
+A *synapse* is a trainable weight of a matrix, an *event* is what a neuron sends when it fires, and a *population* is a
+layer of neurons. The *fast weights* are a block's associative memory, and the *copy head* predicts bytes from
+repetitions in the earlier text.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ rows of the previous token. It also computes the error, scales the error, and sc
 INFERENCE_PROCESS_BYTES = 50_000_000
 """The memory of `spikemesh generate` with no model loaded."""
 SESSION_BASE_BYTES = 8000
-"""The part of a session that every model needs, such as its latest bytes and its logits."""
+"""The part of the C runtime's state for one text that every model needs, such as the latest bytes and the logits."""
 
 
 class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,7 +132,7 @@ class Operations(NamedTuple):
     synaptic_events: float
     """One each time an event crosses a synapse: an addition for a binary spike, and a multiply-add for a graded one."""
     neurons: float
-    """Two per neuron, to integrate and to compare. A neuron that fires adds its reset, and two for a graded event."""
+    """Two per neuron, to integrate and to compare. Firing adds one for the reset, and two if the event is graded."""
     norms: float
     """Two per element, to sum the squares and to scale."""
     convolutions: float
@@ -179,11 +183,12 @@ def _count_file_bytes(config: ModelConfig, weight_format: WeightFormat) -> int:
 
 def estimate_session_bytes(config: ModelConfig) -> int:
     """Estimate the writable memory with which the C runtime reads one text. It does not depend on the weight format."""
-    neuron_bytes = 9 * sum(config.layout.populations.values())  # a leak, a potential and an event
+    neuron_bytes = 9 * sum(config.layout.populations.values())  # a leak (4), a potential (4) and an event (1)
     conv_bytes = 8 * (config.num_layers + 1) * config.d_model * config.conv_size  # the taps and their inputs
     fast_weight_bytes = 4 * config.num_layers * config.fast_weight_heads * (NUM_KEYS * HEAD_DIM + NUM_KEY_GROUPS)
     copy_head_bytes = 5 * COPY_WINDOW if config.copy_length else 0  # a weight and a match length for each distance
     num_outputs = max(matrix.num_outputs for matrix in config.layout.matrices.values())
+    # The outputs, the stream and the currents are float32. Shuffling and listing the events takes 7 bytes per neuron.
     scratch_bytes = 4 * num_outputs + 8 * config.d_model + 7 * max(config.d_model, config.num_hidden)
     return SESSION_BASE_BYTES + neuron_bytes + conv_bytes + fast_weight_bytes + copy_head_bytes + scratch_bytes
 

@@ -1,5 +1,12 @@
 """Connect the built-in trainer to a node: load the dataset, build the trainer, and run its loop in a thread.
 
+`run/join.py` drives three stages, so that each problem is found as early as possible:
+
+1. `prepare_training` loads the dataset, before any peer is contacted.
+2. `TrainingSetup.accept_run` receives the *genesis*, the run's immutable definition. It chooses the device, before
+   any weights are downloaded.
+3. `TrainingSetup.make_worker` builds the trainer, once the node has caught up with its peers.
+
 Importing this module does not import torch.
 """
 
@@ -59,9 +66,9 @@ class TrainingSetup:
     corpus: Corpus | None = None
     """The dataset, once `load_dataset` has loaded it."""
     shard: Text | None = None
-    """This node's part of its training text."""
+    """The part of the dataset's training text that this node trains on."""
     fingerprint: DatasetFingerprint | None = None
-    """The fingerprint of the dataset that this node last trained on."""
+    """Hashes that identify the dataset that this node last trained on. None if there was none, or it was replaced."""
     plan: DevicePlan | None = None
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
     state_bytes: int = 0
@@ -88,6 +95,7 @@ class TrainingSetup:
     """The node builds its own evaluator for a spiking model, so that it works without training too."""
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
+        """Choose a device for the run's model. Return None if it is not a spiking model, so the node does not train."""
         if genesis.architecture != ARCHITECTURE:
             return None
         if self.data is None and genesis.dataset != STANDARD_LIBRARY:
@@ -110,7 +118,7 @@ def prepare_training(
     ranks: Ranks | None = None,
     progress: Progress = SILENT,
 ) -> TrainingSetup:
-    """Load the dataset of the node in `folder`. Pass this function to `prepare_join`. See `TrainingSetup`."""
+    """Load the dataset of the node in `folder`. `TrainingSetup` describes the other arguments."""
     require_extras("train")
     if config.data:
         check_separate_folders(folder.path, decode_path(config.data))
@@ -122,7 +130,7 @@ def prepare_training(
 def load_dataset(training: TrainingSetup, progress: Progress = SILENT) -> TrainingSetup:
     """Return a copy of `training` with its dataset loaded and validated.
 
-    This function is cheap and does not need torch. Call it before writing files or contacting peers, to fail early.
+    If the options name a GPU, this also checks that the machine has it. Only that check needs torch.
 
     Raises:
         DataError: If the data shard is too small, or if the saved path now holds a different dataset than before.
@@ -237,7 +245,8 @@ async def run_loop(trainer: Trainer, thread: Executor, worker: Worker, *, nicene
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook))
     except BaseException:
-        # A job may be waiting for a loss, for the end of a pause, or for a verdict.
+        # A background job may be waiting for a loss from the loop, for the end of a pause, or for a sealer's verdict
+        # on a guest's update. End those waits, because `jobs.close` waits for the job.
         learner.loss_requests.close()
         worker.rounds.stop()
         raise
@@ -267,7 +276,9 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
-    if genesis.is_public and session.node.role == "sealer":  # `plan_device` could not know the role yet.
+    # In a public run, a sealer needs memory to test the updates of uninvited workers (guests). `plan_device` could not
+    # know the node's role yet, so choose again.
+    if genesis.is_public and session.node.role == "sealer":
         plan = _choose_plan(config, genesis, judges_guests=True)
     size = model_config.layout.describe_size()
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
