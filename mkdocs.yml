@@ -109,6 +109,9 @@ nav:
       - reference/glossary.md
       - Specifications:
           - design/membership.md
+          - design/guests.md
+          - design/weighting.md
+          - design/buffers.md
           - design/wire-format.md
           - design/store.md
           - design/restore-points.md

@@ -8,7 +8,7 @@ credits the guest.
 An update's weight depends on the number of active workers, and anyone can make up guest keys. So that many guests
 cannot dilute the members' updates, all guests together count as only a few *virtual workers*, which they share.
 
-See docs/design/membership.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
+See docs/design/guests.md, and Gauntlet (Lidin et al. 2025, arXiv 2505.21684).
 """
 
 from __future__ import annotations
