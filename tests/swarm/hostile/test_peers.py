@@ -96,6 +96,6 @@ def test_connected_outsiders_do_not_change_the_weighting(
         rounds = RoundManager(node=node, num_rounds=1, folder=tmp_path, get_pause_reason=lambda: None)
         rounds.start()
         await connect_sybils(cluster, node, num_sybils)
-        assert await rounds.measure_participation() == (3, 0.0)
+        assert rounds.measure_participation() == (3, 0.0)
 
     run_in_cluster(None, scenario)

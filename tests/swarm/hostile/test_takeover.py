@@ -205,7 +205,7 @@ def test_a5_many_keys_dilute_no_more_than_the_virtual_workers(backend: Backend, 
         await attack.assert_unharmed()
         assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
         assert start_rounds(run.nodes[NEWCOMER], tmp_path).num_completed == 3
-        assert await rounds.measure_participation() == (4 + MAX_GUEST_WORKERS * (role == "guest"), 0.0)
+        assert rounds.measure_participation() == (4 + MAX_GUEST_WORKERS * (role == "guest"), 0.0)
 
     run_attack(scenario, backend, role)
 
