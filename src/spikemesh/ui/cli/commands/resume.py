@@ -1,7 +1,7 @@
 """`spikemesh resume`: continue training after `spikemesh pause`.
 
 The command deletes the pause file in the node's folder. Training can stay paused for another reason, such as a ban or
-the node's `--hours`, so the message says what happens next.
+the node's `join --hours`, so the message says what happens next.
 """
 
 from __future__ import annotations
