@@ -109,6 +109,7 @@ nav:
       - reference/glossary.md
       - Specifications:
           - design/membership.md
+          - design/rival-resets.md
           - design/guests.md
           - design/weighting.md
           - design/buffers.md
