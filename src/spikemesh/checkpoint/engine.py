@@ -35,7 +35,7 @@ from spikemesh.checkpoint.io.source import Tensor, TensorView
 from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, parallel_for_each
 from spikemesh.checkpoint.plan.prepare import PreparedMerge
 from spikemesh.checkpoint.plan.sources import BASE_INDEX, MASK_INDEX
-from spikemesh.checkpoint.plan.tensors import MergedTensor
+from spikemesh.checkpoint.plan.tensors import IntegerRule, MergedTensor
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Method, combine, scan
 from spikemesh.utils.progress import Progress
@@ -254,7 +254,7 @@ class Engine:
         )
 
     def _merge_integers(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> Bytes:
-        """Merge integer or boolean tiles. If the inputs differ, `tensor.integers` decides what happens."""
+        """Merge integer or boolean tiles. If the inputs differ, `tensor.integer_rule` decides what happens."""
         indices = tensor.operand_indices
         if tensor.dtype.kind == "bool":
             for index, data in zip(indices, values, strict=True):
@@ -263,11 +263,11 @@ class Engine:
                     raise InvalidData(f"{path} has values other than 0 and 1 in the BOOL tensor {tensor.name[:200]!r}.")
         if all(np.array_equal(values[0], other) for other in values[1:]):
             return values[0]
-        if tensor.integers in ("refuse", "quantized"):
+        if tensor.integer_rule in (IntegerRule.REFUSE, IntegerRule.REFUSE_QUANTIZED):
             self._raise_integer_conflict(tensor, tile, values)
         maximum, num_differing = compute_maximum(values, tensor.dtype)
         self._count(self.integer_conflicts, tensor, num_differing)
-        return values[indices.index(tensor.integers)] if isinstance(tensor.integers, int) else maximum
+        return maximum if tensor.picked_source is None else values[indices.index(tensor.picked_source)]
 
     def _raise_integer_conflict(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes]) -> None:
         paths = [self._prepared.files[index].path for index in tensor.operand_indices]
@@ -277,7 +277,7 @@ class Engine:
             f"the {tensor.dtype.name} tensor {tensor.name[:200]!r} differs between {paths[0]} and "
             f"{paths[position]}, first at element {tile.start + offset}."
         )
-        if tensor.integers == "quantized":
+        if tensor.integer_rule is IntegerRule.REFUSE_QUANTIZED:
             raise CheckpointError(
                 f"{problem} It holds quantized weights, which cannot be averaged.",
                 hint="Merge the unquantized models and quantize the result.",

@@ -206,7 +206,7 @@ def _update_config(
     if text is None:
         return b"", ()
     plan = prepared.plan
-    tied = [model_config.load_config(table.checkpoint).get("tie_word_embeddings") for table in plan.inputs]
+    tied = [model_config.load_config(table.checkpoint).get("tie_word_embeddings") for table in plan.source_tables]
     inputs_are_tied = True in tied and False not in tied
     return model_config.update_config(
         text, prepared.outputs, engine.checksum.is_same, inputs_are_tied=inputs_are_tied, excluded=plan.excluded

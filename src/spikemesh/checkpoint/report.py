@@ -165,14 +165,20 @@ def build_preview(prepared: PreparedMerge, aux_folder: AuxFolder | None) -> Prev
 
 
 def _preview_tensor(tensor: MergedTensor, plan: Plan) -> PlannedTensor:
-    is_base = tensor.sources[0][0] == BASE_INDEX
+    if tensor.sources[0][0] == BASE_INDEX:
+        action = "kept from the base"
+    elif tensor.copied:
+        action = "copied"
+    elif tensor.is_statistic:
+        action = "averaged as running statistics"
+    else:
+        action = "merged"
     tables = plan.tables
-    action = "averaged as running statistics" if tensor.is_statistic else "merged"
     return PlannedTensor(
         name=tensor.name,
         dtype=tensor.result.dtype.name,
         shape=tensor.result.shape,
-        action="kept from the base" if is_base else "copied" if tensor.copied else action,
+        action=action,
         sources=tuple(str(tables[index].checkpoint.path) for index, _ in tensor.sources),
     )
 

@@ -27,7 +27,8 @@ ADAPTER_ADVICE = (
 def reject_adapter(path: Path) -> None:
     """Raise `CheckpointError` if `path` is an adapter's folder, or the weight file in one."""
     location = resolve_model_path(path)
-    folder = location.parent if location.stem == WEIGHTS_STEM and location.suffix else location
+    is_weight_file = location.stem == WEIGHTS_STEM and location.suffix
+    folder = location.parent if is_weight_file else location
     with os_errors("opening", location):
         is_adapter = (folder / CONFIG_NAME).is_file()
     if is_adapter:

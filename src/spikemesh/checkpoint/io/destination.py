@@ -117,8 +117,9 @@ def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
             "replacing it would delete them all. Choose another name."
         )
     protected = [name for name in names if not _can_remove(name, new_names)]
-    has_weights = any(map(_has_weight_suffix, names))
-    if protected or len(names) == MAX_ENTRIES or (names and not has_weights):
+    is_listing_cut_off = len(names) == MAX_ENTRIES
+    has_files_but_no_weights = names and not any(map(_has_weight_suffix, names))
+    if protected or is_listing_cut_off or has_files_but_no_weights:
         raise CheckpointError(
             f"{out} contains files that are not part of a checkpoint, such as {(protected or names)[0]}, and "
             "replacing it would delete them. Choose another name, or delete the folder yourself."

@@ -92,7 +92,8 @@ def open_checkpoint(path: Path) -> Checkpoint:
         return _open_folder(path)
     if not exists:
         download = f" If it is a Hugging Face Hub model, run: pip install huggingface_hub && hf download {path}"
-        hint = download if is_repo_id(path) and not path.parent.exists() else ""
+        may_be_on_hub = is_repo_id(path) and not path.parent.exists()
+        hint = download if may_be_on_hub else ""
         raise CheckpointError(f"{path} does not exist. Expected a checkpoint file or a folder that contains one.{hint}")
     if is_index(path.name):
         return _open_shards(path)

@@ -65,7 +65,7 @@ def _require_matching_names(plan: Plan, prefixes: Sequence[str]) -> None:
     load as neither model. It is fine, however, if some models only lack tensors, such as a head or the frozen layers.
     The output then has the names of the most complete model, and loads wherever that model does.
     """
-    for table in plan.inputs:
+    for table in plan.source_tables:
         if not table.tensors:
             raise CheckpointError(f"{table.checkpoint.path} contains no tensors. Remove it from the inputs.")
 
@@ -81,10 +81,12 @@ def _require_matching_names(plan: Plan, prefixes: Sequence[str]) -> None:
         raise _make_names_error(table, only_ours, largest, only_theirs, prefixes)
 
     # A base or a mask that matches nothing would be ignored without an error.
-    input_names = {name for table in plan.inputs for name in table.tensors}
+    input_names = {name for table in plan.source_tables for name in table.tensors}
     for extra, suffixes in ((plan.base, [""]), (plan.mask, MASK_SUFFIXES)):
         if extra is not None and not any(name + suffix in extra.tensors for name in input_names for suffix in suffixes):
-            raise _make_names_error(extra, extra.tensors, plan.inputs[0], plan.inputs[0].tensors, prefixes)
+            raise _make_names_error(
+                extra, extra.tensors, plan.source_tables[0], plan.source_tables[0].tensors, prefixes
+            )
 
 
 def _get_parameter_names(table: TensorTable) -> Set[str]:
@@ -222,7 +224,7 @@ def _require_equal_scales(plan: Plan) -> None:
 def _find_differing_scales(tensor: MergedTensor, plan: Plan) -> Iterator[str]:
     if len(tensor.sources) == 1 and tensor.base is None:  # That source can be the base.
         return
-    tables = [plan.inputs[index] for index, _ in tensor.sources]
+    tables = [plan.source_tables[index] for index, _ in tensor.sources]
     if tensor.base is not None and plan.base is not None:
         tables.append(plan.base)
     for name in sorted({name for table in tables for name in find_scales(tensor.name, table.tensors)}):
@@ -253,12 +255,13 @@ def _require_consistent_tying(plan: Plan, base: TensorTable | None) -> None:
     A checkpoint does not store a tied head as a separate tensor. The merged head would therefore come from only the
     untied models, while the merged embedding would come from all models.
     """
-    tables = [*plan.inputs, *([] if base is None else [base])]
+    tables = [*plan.source_tables, *([] if base is None else [base])]
     for tensor in plan.tensors:
-        in_inputs = any(tensor.name in table.tensors for table in plan.inputs)
+        in_inputs = any(tensor.name in table.tensors for table in plan.source_tables)
         if not in_inputs and base is None:
             continue
-        if not HEADS.fullmatch(tensor.name) or tensor.name in plan.taken or (tensor.copied and in_inputs):
+        is_chosen_by_user = tensor.name in plan.taken or (tensor.copied and in_inputs)
+        if not HEADS.fullmatch(tensor.name) or is_chosen_by_user:
             continue
         for table in tables:
             embedding = None if tensor.name in table.tensors else _find_matching_embedding(tensor, table)

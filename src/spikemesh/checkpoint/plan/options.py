@@ -68,7 +68,10 @@ class MergeOptions(TypedDict, total=False):
     allow_non_finite: bool
     """If an element is NaN or infinite in only some inputs, write NaN or infinity to the output instead of failing."""
     keep_unmatched: bool
-    """Keep all tensors even if each checkpoint lacks some of the others' tensors. By default, that is an error."""
+    """Keep all tensors even if each checkpoint lacks some of the others' tensors. By default, that is an error.
+
+    For example, if only one model has `classifier.weight` and only the other has `qa_head.weight`, the output has both.
+    """
 
 
 def check_options(options: MergeOptions) -> None:
@@ -93,31 +96,44 @@ def check_options(options: MergeOptions) -> None:
 
 
 def resolve_settings(options: MergeOptions, input_recipes: Sequence[MergeRecipe]) -> MergeRecipe:
-    """Return the *settings* of a new merge, which are its recipe without the sources and the user's take rules.
+    """Return the *settings* of a new merge: its recipe, without the sources and without the user's new take rules.
 
-    Each setting comes from `options`, or else from the recipes of the merged inputs, or else from the defaults.
+    A recipe's take rules name sources by content hash, and the sources are not known yet. `resolve_take_rules` in
+    take.py therefore appends the new rules later.
     """
-    template = input_recipes[0] if input_recipes else DEFAULT_RECIPE
-    method = options.get("method") or template.method
+    # Inheriting from the first recipe does not make the order of the inputs matter. `expand_merged_inputs` later
+    # compares the settings with every recipe, and fails if one differs in a setting that was inherited here.
+    inherited = input_recipes[0] if input_recipes else DEFAULT_RECIPE
+
+    # Single values: the user's value, or else the inherited one. That comparison also refuses a new method or dtype.
+    method = options.get("method") or inherited.method
+    dtype = options.get("dtype") or inherited.dtype
+    integers = options.get("integers") or inherited.integers
+
+    # Prefixes and flags: whatever the user or any merged input has asked for.
     prefixes = {*options.get("strip_prefix", ()), *(prefix for item in input_recipes for prefix in item.strip_prefix)}
+    allow_non_finite = options.get("allow_non_finite") or any(item.allow_non_finite for item in input_recipes)
+    keep_unmatched = options.get("keep_unmatched") or any(item.keep_unmatched for item in input_recipes)
 
-    # New patterns are added to those that all merged inputs share. `min` makes their order independent of the inputs'.
-    exclude = template.exclude
+    # Exclude patterns and take rules: the old ones, followed by the user's. If the user gives any, the merged inputs
+    # may disagree about the old ones. The new merge then keeps only the patterns that all of them share, and no rules.
+    old_exclude = inherited.exclude
     if options.get("exclude") and input_recipes:
-        candidates = min(item.exclude for item in input_recipes)
-        exclude = tuple(pattern for pattern in candidates if all(pattern in item.exclude for item in input_recipes))
+        candidates = min(item.exclude for item in input_recipes)  # `min` picks the same list in any order of inputs.
+        old_exclude = tuple(pattern for pattern in candidates if all(pattern in item.exclude for item in input_recipes))
+    old_take = inherited.take
+    if options.get("take") and any(item.take != old_take for item in input_recipes):
+        old_take = ()
 
-    # New take rules replace those of the merged inputs, unless all of these inputs have the same rules.
-    replaces_rules = options.get("take") and any(item.take != template.take for item in input_recipes)
     return replace(
-        template,
+        inherited,
         sources=frozenset(),
         method="sum" if method == TASK_ARITHMETIC else method,
-        dtype=options.get("dtype") or template.dtype,
+        dtype=dtype,
         strip_prefix=tuple(sorted(prefixes)),
-        exclude=tuple(dict.fromkeys((*exclude, *options.get("exclude", ())))),
-        take=() if replaces_rules else template.take,
-        integers=options.get("integers") or template.integers,
-        allow_non_finite=options.get("allow_non_finite") or any(item.allow_non_finite for item in input_recipes),
-        keep_unmatched=options.get("keep_unmatched") or any(item.keep_unmatched for item in input_recipes),
+        exclude=tuple(dict.fromkeys((*old_exclude, *options.get("exclude", ())))),
+        take=old_take,
+        integers=integers,
+        allow_non_finite=allow_non_finite,
+        keep_unmatched=keep_unmatched,
     )

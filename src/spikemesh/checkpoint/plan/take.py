@@ -99,7 +99,12 @@ def require_reproducible_take(
     if position == BASE_INDEX or (recipe := recipes[position]) is None:
         return
     is_shared = any(len(source.positions) > 1 for source in sources if position in source.positions)
-    is_reweighted = weights is not None and (is_shared or (recipe.method == "sum" and weights[position] != 1))
+    if weights is None:
+        is_reweighted = False
+    elif is_shared:  # Another input adds its weight to one of this input's sources.
+        is_reweighted = True
+    else:  # The input's weight scales all of its sources alike. That changes a sum, but not an average.
+        is_reweighted = recipe.method == "sum" and weights[position] != 1
     requested = compile_patterns([rule.pattern])
     taken = compile_patterns(take.pattern for take in recipe.take)
     is_taken_twice = any(requested.match(name) and taken.match(name) for name in names)

@@ -1,14 +1,15 @@
-"""Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the inputs.
+"""Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the sources.
+
+The *sources* are the distinct original checkpoints behind the files that the user passed. Messages to the user call
+them inputs. The *base* is the model that they were fine-tuned from. A *table* holds one checkpoint's tensors under the
+names that they have in the output.
 
 `prepare` calls `plan_merge`, and the engine later executes each `MergedTensor` of the resulting `Plan`. A tensor is
-copied if it comes only from the *base*, the model that the inputs were fine-tuned from, or if a *take rule* (`--take`)
-restricts it to one input. It is refused if its inputs conflict, and merged otherwise. In this module, duplicates and
-earlier merges have already been replaced by the original checkpoints, so *input* and *source* mean the same.
+copied if it comes only from the base, or if a *take rule* (`--take`) restricts it to one source. It is refused if its
+sources conflict, and merged otherwise.
 
-The default method, the active mean, averages only the inputs that have changed an element from the base, or from zero
-if there is no base. The optional mask file marks the elements at which all inputs count anyway.
-
-A *table* holds one checkpoint's tensors under the names that they have in the output.
+The default method, the active mean, averages only the sources that have changed an element from the base, or from zero
+if there is no base. The optional mask file marks the elements at which all sources count anyway.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import compress
 
 from spikemesh.checkpoint.hf.quantization import find_integer_scale
@@ -42,6 +44,19 @@ STATISTICS = re.compile(r"(.*[._])?((running|moving)_(mean|var|variance|std)|exp
 """Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop."""
 
 
+class IntegerRule(Enum):
+    """What the engine does with an integer or boolean tensor that differs between the sources."""
+
+    MAX = auto()
+    """Write the elementwise maximum."""
+    PICK = auto()
+    """Write the values of the source `MergedTensor.picked_source`."""
+    REFUSE = auto()
+    """Fail, and suggest the options that choose another rule."""
+    REFUSE_QUANTIZED = auto()
+    """Fail whatever the options are, because the integers are quantized weights."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class MergedTensor:
     """The plan for one output tensor."""
@@ -49,9 +64,9 @@ class MergedTensor:
     result: TensorInfo
     """The name, dtype and shape of the output tensor."""
     dtype: DType
-    """The dtype to merge in. If the inputs have different dtypes, this one represents all their values exactly."""
+    """The dtype to merge in. If the sources have different dtypes, this one represents all their values exactly."""
     sources: tuple[tuple[int, Tensor], ...]
-    """(input index, tensor) for each input that contributes. A copied tensor has exactly one entry."""
+    """(source index, tensor) for each source that contributes. A copy has one, whose index may be `BASE_INDEX`."""
     weights: Sequence[int] = ()
     """The merge coefficient of each entry of `sources`, multiplied by `divisor` to make it an integer."""
     divisor: int = 1
@@ -59,12 +74,10 @@ class MergedTensor:
     base: Tensor | None = None
     mask: Tensor | None = None
     copied: bool = False
-    """Whether the tensor is copied from one input or from the base, instead of being merged."""
-    integers: str | int = "refuse"
-    """How to resolve differing integers or booleans: "max", "refuse", or the index of the input to use.
-
-    "quantized" refuses too, but the user cannot override it.
-    """
+    """Whether the tensor is copied from one source or from the base, instead of being merged."""
+    integer_rule: IntegerRule = IntegerRule.REFUSE
+    picked_source: int | None = None
+    """The index of the source that `IntegerRule.PICK` uses. None with any other rule."""
     is_statistic: bool = False
     """Whether the tensor is a running statistic, which is averaged regardless of the merge method."""
 
@@ -74,13 +87,13 @@ class MergedTensor:
 
     @property
     def operands(self) -> list[Tensor]:
-        """All tensors that are read to produce this one: those of the inputs, the base and the mask."""
+        """All tensors that are read to produce this one: those of the sources, the base and the mask."""
         extras = [tensor for tensor in (self.base, self.mask) if tensor is not None]
         return [tensor for _, tensor in self.sources] + extras
 
     @property
     def operand_indices(self) -> list[int]:
-        """The index of each input that this tensor is computed from, and `BASE_INDEX` if it also needs the base."""
+        """The index of each source that this tensor is computed from, and `BASE_INDEX` if it also needs the base."""
         indices = [index for index, _ in self.sources]
         return indices if self.base is None else [*indices, BASE_INDEX]
 
@@ -101,7 +114,7 @@ class Plan:
     """The plans for all output tensors, sorted by name. `excluded`, `from_base` and `pruned` hold tensor names."""
 
     tensors: Sequence[MergedTensor]
-    inputs: Sequence[TensorTable]
+    source_tables: Sequence[TensorTable]
     base: TensorTable | None
     mask: TensorTable | None
     excluded: tuple[str, ...]
@@ -111,15 +124,21 @@ class Plan:
     pruned: tuple[str, ...]
 
     def add_copy(self, tensor: Tensor) -> Plan:
-        """Return a plan that also writes `tensor`. It counts as coming from an input that is used anyway."""
+        """Return a plan that also writes `tensor`, which was computed and belongs to no checkpoint.
+
+        `prepare` calls this to add the lookup table that the C runtime needs in a spikemesh model file.
+        """
+        # Every planned tensor must name a source, so borrow one. The source's content hash is not affected, because
+        # `tensor` is a `TensorView`, which the engine does not hash. Borrowing a source that already contributes keeps
+        # the check for unused inputs correct.
         index, _ = self.tensors[0].sources[0]
         copy = MergedTensor(result=tensor, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
         return replace(self, tensors=sorted([*self.tensors, copy], key=lambda planned: planned.name))
 
     @property
     def tables(self) -> dict[int, TensorTable]:
-        """The tables of the inputs by index, and that of the base under `BASE_INDEX`."""
-        tables = dict(enumerate(self.inputs))
+        """The tables of the sources by index, and that of the base under `BASE_INDEX`."""
+        tables = dict(enumerate(self.source_tables))
         return tables if self.base is None else tables | {BASE_INDEX: self.base}
 
     @property
@@ -130,31 +149,31 @@ class Plan:
 
     @property
     def partial_tensors(self) -> Mapping[str, tuple[str, ...]]:
-        """Maps each tensor that only some inputs have to the paths of those inputs."""
+        """Maps each tensor that only some sources have to the paths of those sources."""
         result = {}
         for tensor in self.tensors:
-            owners = [table for table in self.inputs if tensor.name in table.tensors]
-            if 0 < len(owners) < len(self.inputs):
+            owners = [table for table in self.source_tables if tensor.name in table.tensors]
+            if 0 < len(owners) < len(self.source_tables):
                 result[tensor.name] = tuple(str(table.checkpoint.path) for table in owners)
         return result
 
 
 def plan_merge(
-    inputs: Sequence[SourceCheckpoint],
+    sources: Sequence[SourceCheckpoint],
     settings: MergeRecipe,
     take: TakeRules,
     *,
     base: Checkpoint | None,
     mask: Checkpoint | None,
 ) -> Plan:
-    """Match tensor names across the inputs, the base and the mask, and plan every output tensor.
+    """Match tensor names across the sources, the base and the mask, and plan every output tensor.
 
     Raises:
         CheckpointError: If tensors are incompatible, or if a prefix or a pattern matches no tensor.
     """
     # Step 1: remove the prefixes that the user named. All files lose the same prefixes, so a tensor's new name does not
     # depend on which other files take part, or on their order.
-    models = [source.checkpoint for source in inputs] + ([] if base is None else [base])
+    models = [source.checkpoint for source in sources] + ([] if base is None else [base])
     _require_prefixes_match(settings.strip_prefix, models if mask is None else [*models, mask])
     all_tables = [make_table(model, settings.strip_prefix) for model in models]
     mask_table = None if mask is None else make_table(mask, settings.strip_prefix)
@@ -163,15 +182,16 @@ def plan_merge(
     # may store a tied weight under both of its names, and another under only one. Give all tables the same form.
     pruned = {name for table in all_tables for name in find_pruned(table)}
     all_tables = add_tied_aliases(apply_pruning_masks(all_tables))
-    tables = all_tables[: len(inputs)]
+    source_tables = all_tables[: len(sources)]
     base_table = None if base is None else all_tables[-1]
 
     # Step 3: tensors with equal names are now the same parameter. Each name becomes one output tensor, which is
-    # computed from the tables that have the name. `checks` later refuses the plan if that would mix two spellings.
+    # computed from the tables that have the name. If one file calls a parameter `w` and another `module.w`, the plan
+    # has both, unmerged. `check_plan` in checks.py refuses such a plan later, unless `keep_unmatched` is set.
     names = sorted({name for table in all_tables for name in table.tensors})
     excluded = {name for pattern in settings.exclude for name in _select(pattern, names)}
     allowed = {name: indices for pattern, indices in take for name in _select(pattern, names)}  # The last rule wins.
-    planner = _Planner(inputs, tables, base_table, mask_table, settings)
+    planner = _Planner(sources, source_tables, base_table, mask_table, settings)
     planned = [tensor for name in names if name not in excluded for tensor in planner.plan(name, allowed.get(name))]
     planner.raise_conflicts()
     if not planned:
@@ -182,7 +202,7 @@ def plan_merge(
     planned = [_make_mask_union(tensor) if tensor.name in pruning_masks else tensor for tensor in planned]
     return Plan(
         tensors=planned,
-        inputs=tables,
+        source_tables=source_tables,
         base=base_table,
         mask=mask_table,
         excluded=tuple(sorted(excluded)),
@@ -211,49 +231,66 @@ def _select(pattern: str, names: Sequence[str]) -> list[str]:
 
 
 def _make_mask_union(mask: MergedTensor) -> MergedTensor:
-    """Plan a pruning mask (such as `weight_mask`) as the union of the inputs' masks, regardless of the merge method.
+    """Plan a pruning mask (such as `weight_mask`) as the union of the sources' masks, regardless of the merge method.
 
     A pruning mask is a tensor of the model itself, and is unrelated to the mask file. A pruning mask holds only 0 and
     1, so the union is the elementwise maximum.
     """
     ones = [1] * len(mask.sources)
-    return replace(mask, method=Method.MAX_MAGNITUDE, weights=ones, divisor=1, base=None, integers="max")
+    return replace(
+        mask,
+        method=Method.MAX_MAGNITUDE,
+        weights=ones,
+        divisor=1,
+        base=None,
+        integer_rule=IntegerRule.MAX,
+        picked_source=None,
+    )
 
 
 def _make_average(tensor: MergedTensor) -> MergedTensor:
-    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative."""
+    """Plan a running statistic as a weighted average, because extrapolation can make a variance negative.
+
+    Only the method SUM extrapolates. It computes `base + sum(weight * (source - base)) / divisor`, and it alone allows
+    negative weights, with which the user subtracts a model.
+    """
+    # Step 1: an average needs positive weights.
     is_positive = [weight > 0 for weight in tensor.weights]
-    if any(is_positive):
+    if any(is_positive):  # Leave out the sources that are subtracted, if there are any.
         sources = tuple(compress(tensor.sources, is_positive))
         tensor = replace(tensor, sources=sources, weights=tuple(compress(tensor.weights, is_positive)))
-    elif tensor.base is not None:  # Every input is subtracted, so the base's statistics are the best guess.
+    elif tensor.base is not None:  # Every source is subtracted, so the base's statistics are the best guess.
         tensor = replace(tensor, sources=((BASE_INDEX, tensor.base),), weights=(1,), base=None)
-    else:
+    else:  # Every source is subtracted, and there is no base. No weight is usable, so take the unweighted mean.
         tensor = replace(tensor, weights=(1,) * len(tensor.sources))
 
-    # Choose a method whose result lies between the values of the inputs and the base.
+    # Step 2: choose a method whose result lies between the values of the sources and the base.
     if tensor.base is None or tensor.method == Method.MEAN:
         method = Method.MEAN
-    elif tensor.method == Method.SUM and sum(tensor.weights) <= tensor.divisor:  # Such a sum only interpolates.
+    elif tensor.method == Method.SUM and sum(tensor.weights) <= tensor.divisor:
+        # The coefficients add up to at most 1, so the sum is an average in which the base has the remaining share.
         method = Method.SUM
     else:
-        method = Method.ACTIVE_MEAN  # An input that has kept the base's statistics must not dilute the others.
+        method = Method.ACTIVE_MEAN  # A source that has kept the base's statistics must not dilute the others.
     return replace(tensor, method=method, is_statistic=True)
 
 
 class _Planner:
-    """Plans one tensor at a time and collects all conflicts, so that a single error can report them."""
+    """Plans one tensor at a time and collects all conflicts, so that a single error can report them.
+
+    The *versions* of a tensor are the (source index, tensor) pairs that become its `MergedTensor.sources`.
+    """
 
     def __init__(
         self,
         sources: Sequence[SourceCheckpoint],
-        inputs: Sequence[TensorTable],
+        source_tables: Sequence[TensorTable],
         base: TensorTable | None,
         mask: TensorTable | None,
         settings: MergeRecipe,
     ) -> None:
         self._sources = sources
-        self._inputs = inputs
+        self._source_tables = source_tables
         self._base = base
         self._mask = mask
         self._settings = settings
@@ -265,71 +302,80 @@ class _Planner:
     def plan(self, name: str, allowed: frozenset[int] | None) -> Iterator[MergedTensor]:
         """Yield the plan for one tensor, or nothing if it has a conflict.
 
-        `allowed` holds the inputs that a take rule restricts this tensor to, or is None if no rule matches.
+        `allowed` holds the indices of the sources that a take rule restricts this tensor to, or is None if no rule
+        matches. A rule that selects an earlier merge allows all the sources of that merge.
         """
-        sources = [(i, table.tensors[name]) for i, table in enumerate(self._inputs) if name in table.tensors]
+        versions = [(i, table.tensors[name]) for i, table in enumerate(self._source_tables) if name in table.tensors]
         base_tensor = self._base.tensors.get(name) if self._base is not None else None
         if allowed is not None:
-            sources = [(index, tensor) for index, tensor in sources if index in allowed]
-        is_from_base = not sources if allowed is None else allowed == ONLY_BASE
-        if base_tensor is not None and is_from_base:
+            versions = [(index, tensor) for index, tensor in versions if index in allowed]
+
+        is_base_selected = allowed == ONLY_BASE
+        is_only_in_base = allowed is None and not versions
+        if base_tensor is not None and (is_base_selected or is_only_in_base):
             yield self._plan_copy(name, BASE_INDEX, base_tensor)
-        elif not sources:
+        elif not versions:  # A take rule selects a file that lacks this tensor.
             self._conflicts.append(f"{name[:200]!r} is missing from the input that was selected for it")
-        elif len(sources) == 1 and allowed is not None:
-            yield self._plan_copy(name, *sources[0])
-        elif self._check_compatible(name, sources, base_tensor):
-            planned = self._plan_combination(name, sources, base_tensor)
-            yield _make_average(planned) if planned.dtype.kind == "float" and STATISTICS.fullmatch(name) else planned
+        elif allowed is not None and len(versions) == 1:  # A take rule leaves one source.
+            yield self._plan_copy(name, *versions[0])
+        elif self._check_compatible(name, versions, base_tensor):  # The usual case. A failed check records a conflict.
+            planned = self._plan_combination(name, versions, base_tensor)
+            is_statistic = planned.dtype.kind == "float" and STATISTICS.fullmatch(name)
+            yield _make_average(planned) if is_statistic else planned
 
     def _plan_copy(self, name: str, index: int, tensor: Tensor) -> MergedTensor:
         result = TensorInfo(name=name, dtype=self._get_output_dtype(tensor.dtype), shape=tensor.shape)
         return MergedTensor(result=result, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
 
     def _plan_combination(
-        self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None
+        self, name: str, versions: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None
     ) -> MergedTensor:
-        first = sources[0][1]
+        first = versions[0][1]
         is_float = first.dtype.kind == "float"
         base = base_tensor if is_float else None
-        dtypes = {tensor.dtype for _, tensor in sources} | (set() if base is None else {base.dtype})
+        dtypes = {tensor.dtype for _, tensor in versions} | (set() if base is None else {base.dtype})
         merge_dtype = first.dtype
         if len(dtypes) > 1:  # Only floats can differ here. Merge them in a dtype that represents all values exactly.
             merge_dtype = ALL_DTYPES["F64" if ALL_DTYPES["F64"] in dtypes else "F32"]
+        integer_rule = self._choose_integer_rule(name, versions)
+        picked_source = None
+        if integer_rule is IntegerRule.PICK:  # Pick by content hash, so that the order of the inputs does not matter.
+            picked_source = min((i for i, _ in versions), key=lambda i: self._sources[i].content_hash or "")
         return MergedTensor(
             result=TensorInfo(name=name, dtype=self._get_output_dtype(merge_dtype), shape=first.shape),
             dtype=merge_dtype,
-            sources=tuple(sources),
-            weights=[self._weights[index] for index, _ in sources],
+            sources=tuple(versions),
+            weights=[self._weights[index] for index, _ in versions],
             divisor=self._divisor,
             method=METHODS[self._settings.method],
             base=base,
             mask=self._find_mask(name, first) if is_float else None,
-            integers=self._choose_integer_policy(name, sources),
+            integer_rule=integer_rule,
+            picked_source=picked_source,
         )
 
-    def _get_output_dtype(self, input_dtype: DType) -> DType:
-        option = self._settings.dtype
-        return ALL_DTYPES[DTYPES[option]] if input_dtype.kind == "float" and option != "keep" else input_dtype
+    def _get_output_dtype(self, dtype: DType) -> DType:
+        if dtype.kind != "float" or self._settings.dtype == "keep":
+            return dtype
+        return ALL_DTYPES[DTYPES[self._settings.dtype]]
 
-    def _choose_integer_policy(self, name: str, sources: Sequence[tuple[int, Tensor]]) -> str | int:
-        """Return the value of `MergedTensor.integers` for one tensor.
+    def _choose_integer_rule(self, name: str, versions: Sequence[tuple[int, Tensor]]) -> IntegerRule:
+        """Apply the user's option `integers` to one tensor."""
+        if any(find_integer_scale(name, self._source_tables[index].tensors) for index, _ in versions):
+            return IntegerRule.REFUSE_QUANTIZED
+        option = self._settings.integers
+        if option == "counters":
+            # A single integer is usually a counter, like BatchNorm's `num_batches_tracked`. The reset rule that
+            # snnTorch stores for a neuron is not.
+            is_counter = versions[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val")
+            return IntegerRule.MAX if is_counter else IntegerRule.REFUSE
+        if option == "first":
+            return IntegerRule.PICK
+        return IntegerRule.REFUSE if option == "refuse" else IntegerRule.MAX
 
-        With `integers="counters"`, a tensor with a single element is assumed to be a counter, so the policy is "max".
-        For a larger tensor, the policy is "refuse".
-        """
-        if any(find_integer_scale(name, self._inputs[index].tensors) for index, _ in sources):
-            return "quantized"
-        if self._settings.integers == "counters":
-            # snnTorch stores a neuron's reset rule as a scalar, which is no counter.
-            return "max" if sources[0][1].num_elements == 1 and not name.endswith("reset_mechanism_val") else "refuse"
-        if self._settings.integers == "first":
-            return min((index for index, _ in sources), key=lambda index: self._sources[index].content_hash or "")
-        return self._settings.integers
-
-    def _check_compatible(self, name: str, sources: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
+    def _check_compatible(self, name: str, versions: Sequence[tuple[int, Tensor]], base_tensor: Tensor | None) -> bool:
         """Return whether the tensors' shapes and dtypes can be merged, and record a conflict if they cannot."""
-        operands = [(self._inputs[i].checkpoint, tensor) for i, tensor in sources]
+        operands = [(self._source_tables[i].checkpoint, tensor) for i, tensor in versions]
         if self._base is not None and base_tensor is not None:
             operands.append((self._base.checkpoint, base_tensor))
         if len({tensor.describe() for _, tensor in operands}) == 1:
@@ -337,7 +383,7 @@ class _Planner:
         same_shape = len({tensor.shape for _, tensor in operands}) == 1
         dtypes = {tensor.dtype for _, tensor in operands}
         if len(dtypes) > 1 and all(dtype.kind == "float" for dtype in dtypes):
-            if same_shape and self._settings.dtype != "keep":
+            if same_shape and self._settings.dtype != "keep":  # Float dtypes may differ if the user chose the output's.
                 return True
             self._needs_dtype |= self._settings.dtype == "keep"
         self._has_shape_conflict |= not same_shape
