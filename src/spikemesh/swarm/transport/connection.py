@@ -259,7 +259,7 @@ class Connection:
     async def _serve_member(self, stream: Any, num_bytes: int, dispatcher: Dispatcher) -> bool:
         """Return whether a reply was sent. A large request stays unread until it has a permit, which bounds memory."""
         is_small = num_bytes <= SMALL_MESSAGE_BYTES
-        async with nullcontext() if is_small else dispatcher.read_permits.hold(self.peer_id):
+        async with nullcontext() if is_small else dispatcher.receive_permits.hold(self.peer_id):
             async with asyncio.timeout(self._limits.receive_timeout_s):
                 request = await read_body(stream.recv(), num_bytes)
             async with dispatcher.handler_permits.hold(self.peer_id):

@@ -1,7 +1,10 @@
 """The server side of a transport: it calls the node's request handler, and limits what incoming requests can use.
 
 Anyone can connect under any number of peer IDs, so the limits must hold against floods without locking out members.
-Each connection passes its requests to the transport's one `Dispatcher`. A peer is named by its public key.
+A peer is named by its public key.
+
+This module only defines the limits, and keeps them in the transport's one `Dispatcher`. `Connection` in connection.py
+applies them: its `_serve_member` and `_serve_non_member` take the permits and charge the memory for each request.
 """
 
 from __future__ import annotations
@@ -23,12 +26,14 @@ class PeerSemaphore:
     """Limits concurrent work both in total and per peer. Each unit of work holds one permit.
 
     A third of the permits is reserved for members, as decided by `is_member`, and another third for non-members.
+    `FairSemaphore` calls the two groups those with and without *priority*, but serves both on the same terms.
     """
 
     def __init__(self, max_total: int, max_per_peer: int, is_member: MemberCheck) -> None:
         self._permits = FairSemaphore(max_total)
         self._max_per_peer = max_per_peer
         self._is_member = is_member
+        # An entry vanishes when no request holds or awaits its semaphore, so a flood of peer IDs leaves nothing behind.
         self._per_peer: WeakValueDictionary[bytes, asyncio.Semaphore] = WeakValueDictionary()
         self.num_taken = 0
 
@@ -81,15 +86,24 @@ class MemoryBudget:
 
 
 class Dispatcher:
-    """Passes incoming requests to the handler and holds the permits that limit their concurrency.
+    """Passes incoming requests to the handler, and keeps the limits that all connections share.
 
-    A member's large request (over 64 KiB) holds one of the `read_permits` while it is received and handled, which
-    bounds memory use. Every request takes one of the `handler_permits` once it has been received completely. A peer
-    that uploads slowly therefore occupies no handler permit and cannot delay small requests.
+    `dispatch` itself takes no permit. Its caller holds the following for each request:
 
-    A non-member holds no permit while it sends or reads. Slow strangers could otherwise hold all of the non-members'
-    permits, and so lock out members too, who count as non-members until their greeting has been handled.
-    `non_member_memory` bounds the requests of non-members and the replies to them instead.
+    | while                 | for a member                               | for a non-member                |
+    |-----------------------|--------------------------------------------|---------------------------------|
+    | the request arrives   | a receive permit, if it is over 64 KiB     | memory                          |
+    | the handler runs      | that permit, if any, and a handler permit  | memory and a handler permit     |
+    | the reply is sent     | the same permits                           | memory, also for the reply      |
+
+    A slow upload holds no handler permit, so it cannot delay small requests. A non-member holds no permit while bytes
+    travel in either direction. Slow strangers could otherwise hold all of the non-members' permits, and so lock out
+    members too, who count as non-members until their greeting has been handled.
+
+    Attributes:
+        receive_permits: Bound the memory of members' large requests, which stay unread until they have a permit.
+        handler_permits: Bound the number of handlers that run at once.
+        non_member_memory: Bounds the bytes of non-members' requests and of the replies to them.
     """
 
     def __init__(self, handler: Handler, limits: Limits, is_member: MemberCheck = assume_member) -> None:
@@ -97,7 +111,7 @@ class Dispatcher:
         self._limits = limits
         self.is_member = is_member
         self.non_member_memory = MemoryBudget(limits.max_non_member_bytes)
-        self.read_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
+        self.receive_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
         self.handler_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
