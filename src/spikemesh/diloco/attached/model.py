@@ -4,7 +4,16 @@ With several ranks, only rank 0 has a node and decides what to do. Before an ope
 command to the others, which wait in `follow` and call the same method. They pass `values=None`, and receive the values
 by broadcast. Everything here must run in the user's thread, between two steps.
 
-Autocast caches low-precision copies of the weights, so every write also clears that cache.
+A *shard* is one rank's part of a tensor, which is the whole tensor without FSDP2. A buffer or a frozen parameter is
+*shared* if the run averages it between workers. Tensors are written in two ways:
+
+- Rank 0 sends the run's values to all ranks: `write` for a trainable parameter, `write_mask` for its pruning mask, and
+  `write_buffer` for a shared buffer.
+- Each rank puts back copies that it has saved itself. `restore_shards` undoes a trial of other weights (`unstash`) or
+  the user's `load_state_dict`. `reset_training_state` repairs non-finite buffers, and `evaluate` can swap in the
+  initial buffers for one call.
+
+Autocast caches low-precision copies of the weights, so a write clears that cache.
 """
 
 from __future__ import annotations
@@ -48,7 +57,7 @@ class AttachedModel:
         self._reshard()
         self.tensors = ModelTensors.from_model(module, optimizers)
         self._parameters = self.tensors.trainable | self.tensors.frozen
-        self._initial_buffers = self.read_buffers()
+        self._initial_buffers = self.read_buffers()  # The values before training. See `remember_initial_buffers`.
         self._shared_buffers: dict[str, None] = {}  # The names that `write_buffer` has been called with, in order.
         self._stash: list[Tensor] = []
         self.ranks = Ranks()
@@ -89,7 +98,10 @@ class AttachedModel:
             self.ranks.send((operation, name))
 
     def find(self, name: str) -> Tensor | None:
-        """Return a parameter or a persistent buffer, or None if the model has no values under this name now."""
+        """Return a parameter or a persistent buffer, or None if the model has no values under this name now.
+
+        A module may replace its buffer at any time, also by None or by a lazy or meta tensor, which has no values.
+        """
         buffer = self.tensors.buffers.get(name)
         if buffer is not None:
             return buffer.tensor if buffer.has_values else None
@@ -120,7 +132,7 @@ class AttachedModel:
         return {name: buffer.tensor.cpu() != 0 for name, buffer in self.tensors.masks.items()}
 
     def read_sample(self, name: str) -> bytes:
-        """Return a few evenly spaced values of this rank's part of a dense tensor, to notice changes cheaply."""
+        """Return a few evenly spaced values of this rank's shard of a dense tensor, to notice changes cheaply."""
         tensor = self.find(name)
         if tensor is None or tensor.layout != torch.strided or tensor.is_quantized:
             return b""
@@ -131,37 +143,40 @@ class AttachedModel:
     def write(self, name: str, values: Tensor | None) -> None:
         """Overwrite a parameter with the `values` of rank 0."""
         self._command("write", name)
-        self._overwrite(self._parameters[name], values)
+        self._broadcast_into(self._parameters[name], values)
 
     def write_mask(self, name: str, values: Tensor | None) -> None:
         """Overwrite the pruning mask of the parameter `name`."""
         self._command("mask", name)
-        self._overwrite(self.tensors.masks[name].tensor, values)
+        self._broadcast_into(self.tensors.masks[name].tensor, values)
 
     def write_buffer(self, name: str, values: Tensor | None) -> None:
         """Overwrite a buffer or a frozen parameter with the dense `values` of rank 0, which have its dtype."""
         self._command("buffer", name)
         self._shared_buffers[name] = None
         target = self.get(name)
-        if isinstance(target, DTensor):
-            self._overwrite(target, values)
+        if isinstance(target, DTensor):  # Each rank keeps only its shard of the values.
+            self._broadcast_into(target, values)
             return
+        # Each rank has the whole tensor, but it may not be writable in place, as `_broadcast_into` requires.
         if values is None:
             values = torch.empty(target.shape, dtype=target.dtype, device="cpu")
-        self._assign(name, self.ranks.broadcast_(values))
+        self._set_shard(name, self.ranks.broadcast_(values))
 
-    def _assign(self, name: str, values: Tensor) -> bool:
-        """Give this rank's part of a tensor these values if they have its shape. Return whether that has changed it."""
+    def _set_shard(self, name: str, values: Tensor) -> bool:
+        """Set this rank's shard of a buffer or a frozen parameter, and return whether that has changed it."""
+        # Since `values` were saved, the module may have dropped or resized its buffer, as for a new batch size. The old
+        # values then no longer apply, which is not an error.
         tensor = self.find(name)
         if tensor is None:
             return False
         target = _get_shard(tensor)
         if target.shape != values.shape or has_same_bits(target, values):
             return False
-        buffer = self.tensors.buffers.get(name)
+        buffer = self.tensors.buffers.get(name)  # None for a frozen parameter.
         if buffer is None or _is_writable(target):
             target.copy_(values)
-        else:
+        else:  # `copy_` cannot write this buffer, so give the module a new one.
             setattr(buffer.module, buffer.attribute, to_layout(values.to_dense(), target))
         torch.clear_autocast_cache()
         return True
@@ -170,7 +185,8 @@ class AttachedModel:
         """Return CPU copies of this rank's buffers."""
         return {name: buffer.tensor.detach().to("cpu", copy=True) for name, buffer in self.tensors.buffers.items()}
 
-    def _overwrite(self, target: Tensor, values: Tensor | None) -> None:
+    def _broadcast_into(self, target: Tensor, values: Tensor | None) -> None:
+        """Broadcast the whole `values` from rank 0, and copy this rank's shard of them into `target` in place."""
         self._reshard()
         if values is None:
             values = torch.empty(target.shape, dtype=target.dtype, device="cpu")
@@ -196,7 +212,10 @@ class AttachedModel:
         self._stash = []
 
     def copy_shards(self) -> list[Tensor]:
-        """Return CPU copies of this rank's part of the shared tensors. This involves no other rank."""
+        """Return CPU copies of this rank's shards of the trainable parameters, and then of the shared buffers.
+
+        A buffer without values gets an empty placeholder. This involves no other rank.
+        """
         buffers = (self.find(name) for name in self._shared_buffers)
         buffer_shards = [torch.empty(0, device="cpu") if buffer is None else _get_shard(buffer) for buffer in buffers]
         return [shard.to("cpu", copy=True) for shard in (*self._iter_shards(), *buffer_shards)]
@@ -211,14 +230,19 @@ class AttachedModel:
             shard.copy_(copy)
         torch.clear_autocast_cache()
         buffers = zip(self._shared_buffers, copies[num_trainable:], strict=True)
-        were_assigned = [self._assign(name, copy) for name, copy in buffers]
+        were_assigned = [self._set_shard(name, copy) for name, copy in buffers]
         return bool(changed) or any(were_assigned)
 
     def _iter_shards(self) -> Iterator[Tensor]:
         return map(_get_shard, self.tensors.trainable.values())
 
     def evaluate(self, *, with_initial_buffers: bool = False) -> float:
-        """Call the user's `evaluate` in evaluation mode, without affecting the training that it interrupts."""
+        """Call the user's `evaluate` in evaluation mode, without affecting the training that it interrupts.
+
+        Args:
+            with_initial_buffers: Set this to evaluate the run's initial weights. Trained buffers, such as BatchNorm's
+                statistics, would not fit those weights.
+        """
         assert self._evaluate is not None
         self._command("evaluate", "initial" if with_initial_buffers else "")
         gpus = {parameter.device for parameter in self._parameters.values() if parameter.is_cuda}
@@ -233,7 +257,7 @@ class AttachedModel:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
 
     def remember_initial_buffers(self) -> None:
-        """Note that the buffers now have the values that belong to the run's initial weights."""
+        """Save the current buffers as the initial ones. The caller has just loaded the run's initial values."""
         self._command("remember")
         self._initial_buffers = self.read_buffers()
 
@@ -246,7 +270,10 @@ class AttachedModel:
                 setattr(buffer.module, buffer.attribute, initial.to(current, copy=True))
 
     def reset_training_state(self) -> None:
-        """Clear the optimizers' state, and reset any buffer that has diverged. Learning rates are not changed."""
+        """Clear the optimizers' state, and give each buffer that holds NaN or infinity its initial values again.
+
+        Learning rates are not changed.
+        """
         self._command("reset")
         for optimizer in self.optimizers:
             optimizer.state.clear()
@@ -254,7 +281,7 @@ class AttachedModel:
             buffer = self.find(name)
             is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_quantized
             if is_dense and not np.isfinite(to_array(_get_shard(self.get(name)))).all():
-                self._assign(name, _get_shard(initial))
+                self._set_shard(name, _get_shard(initial))
 
 
 def _get_shard(tensor: Tensor) -> Tensor:
