@@ -29,7 +29,11 @@ DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 SMALL_MODEL_PARAMETERS = 1 << 21
 """Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 MIN_FUSED_MICRO_BATCH = 16
-"""With fewer sequences, a neuron's 16-bit values at one token do not fill the 32 bytes that a GPU reads at once."""
+"""The smallest micro-batch at which the fused kernels read memory efficiently.
+
+They store activations as [neurons, tokens, sequences], so the values of one neuron at one token are adjacent. A GPU
+reads 32 bytes at once, which are the 16-bit values of 16 sequences.
+"""
 JUDGING_COPIES = 2
 """To test the update of a guest (an uninvited worker), a sealer holds the weights and the C runtime's copy of them."""
 
@@ -39,7 +43,8 @@ class DevicePlan:
     """Where and how a worker computes its training steps. `plan_training` chooses a plan that fits the machine.
 
     Attributes:
-        device: The torch device.
+        device: "cpu", "cuda" or "mps". Tests and benchmarks also use torch's "meta" device, whose tensors have shapes
+            but no data, to count the memory and operations of a GPU step without a GPU.
         precision: The number format of matrix products, a key of `DTYPES`. Everything else is always float32.
         micro_batch: Sequences per forward and backward pass. A larger batch is split, and its gradients are summed.
         checkpointing: Whether the backward pass recomputes each block's activations to save memory.
@@ -53,7 +58,11 @@ class DevicePlan:
     fused: bool = False
 
     def prepare(self, model: SpikingLM) -> SpikingLM | FusedModel:
-        """Return what to call instead of `model`, until its weights change."""
+        """Set the model's checkpointing, and return the callable for forward passes: `model`, or a `FusedModel` of it.
+
+        A `FusedModel` holds copies of the matrices in the plan's precision, so call this again after each optimizer
+        step. Gradients arrive in the parameters of `model` either way.
+        """
         model.activation_checkpointing = self.checkpointing
         return FusedModel(model, DTYPES[self.precision]) if self.fused else model
 
@@ -61,7 +70,8 @@ class DevicePlan:
         """Return a context in which matrix products use the plan's precision."""
         if self.precision == "fp32":
             return nullcontext()
-        return torch.autocast("cpu" if self.device == "meta" else self.device, DTYPES[self.precision])
+        device = "cpu" if self.device == "meta" else self.device  # "meta" has no autocast. The layers use the CPU's.
+        return torch.autocast(device, DTYPES[self.precision])
 
     def shrink(self) -> DevicePlan | None:
         """Halve the micro-batch or, if it is 1, turn on checkpointing. Return None if neither is possible."""
@@ -130,34 +140,39 @@ def plan_training(
         fused=allow_fused and _can_fuse(config, device, precision),
     )
 
-    # Besides training, the node needs main memory for exchanging updates, and perhaps for judging them.
-    host_bytes = 0
+    # There are two demands. The node needs `node_bytes` of main memory for exchanging updates, and perhaps for judging
+    # them. Training needs `training_bytes` on the device, which is main memory too, except on CUDA.
+    node_bytes = 0
     if is_worker:
         gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
-        host_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
+        node_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
     if judges_guests:
-        host_bytes += JUDGING_COPIES * WEIGHT_BYTES * layout.num_parameters
-    available_bytes = available_memory_bytes()
-    free_bytes = _get_free_device_bytes(device, available_bytes - host_bytes)
+        node_bytes += JUDGING_COPIES * WEIGHT_BYTES * layout.num_parameters
+    free_main_bytes = available_memory_bytes()
+    max_training_bytes = _find_max_training_bytes(device, free_main_bytes - node_bytes)
 
-    if micro_batch:
-        return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > free_bytes)
+    if micro_batch:  # The user has chosen the micro-batch, so only checkpointing can still save memory.
+        return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > max_training_bytes)
     for candidate in iter_candidates(plan):
-        needed_bytes = candidate.estimate_bytes(config, train_config)
-        # A process that exhausts the main memory is killed and cannot retry, so only the last resort may use it all.
-        margin = (1 - USABLE_FRACTION) * available_bytes if device == "cpu" and candidate.micro_batch > 1 else 0
-        if needed_bytes + margin <= free_bytes and host_bytes <= available_bytes:
+        training_bytes = candidate.estimate_bytes(config, train_config)
+        # The estimate may be too low, and a process that exhausts the main memory is killed, so a CPU plan leaves a
+        # margin. A micro-batch of 1 goes without, because the alternative is not to train. A GPU's limit includes one.
+        margin_bytes = 0.0
+        if device == "cpu" and candidate.micro_batch > 1:
+            margin_bytes = (1 - USABLE_FRACTION) * free_main_bytes
+        if training_bytes + margin_bytes <= max_training_bytes and node_bytes <= free_main_bytes:
             return candidate
 
     # Even the last and smallest candidate does not fit. Say which kind of memory is short.
-    if device == "cuda" and needed_bytes > free_bytes:
-        needs = f"{format_bytes(needed_bytes)} of GPU memory, but only {format_bytes(free_bytes)} is usable"
+    hint = "Close other programs."
+    if device != "cuda":  # Training and the node share the main memory.
+        needed = format_bytes(node_bytes + training_bytes)
+        needs = f"{needed} of memory, but only {format_bytes(node_bytes + max_training_bytes)} is available"
+    elif training_bytes > max_training_bytes:  # The GPU's own memory is short.
+        needs = f"{format_bytes(training_bytes)} of GPU memory, but only {format_bytes(max_training_bytes)} is usable"
         hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
-    else:
-        total_bytes = host_bytes + (0 if device == "cuda" else needed_bytes)
-        usable_bytes = available_bytes if device == "cuda" else host_bytes + free_bytes
-        needs = f"{format_bytes(total_bytes)} of memory, but only {format_bytes(usable_bytes)} is available"
-        hint = "Close other programs."
+    else:  # Training fits on the GPU, but the node does not fit in main memory.
+        needs = f"{format_bytes(node_bytes)} of memory, but only {format_bytes(free_main_bytes)} is available"
     if is_worker:
         hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(
@@ -180,9 +195,14 @@ def iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
     plan: DevicePlan | None = largest
     while plan is not None:
         yield plan
-        # Checkpointing adds a third to a step, so try it first where halving the micro-batch costs more. Without fused
-        # kernels, halving doubles the kernel launches, which limit a GPU. With them, it makes memory reads too small.
-        if plan.device != "cpu" and (not plan.fused or plan.micro_batch <= MIN_FUSED_MICRO_BATCH):
+        # Memory can be saved by checkpointing, which makes a step a third slower, or by halving the micro-batch.
+        if plan.device == "cpu":
+            is_halving_slower = False
+        elif plan.fused:  # Halving is cheap until the kernels' memory reads become too small.
+            is_halving_slower = plan.micro_batch <= MIN_FUSED_MICRO_BATCH
+        else:  # The plain layers are limited by the number of kernel launches, which halving doubles.
+            is_halving_slower = True
+        if is_halving_slower:
             yield replace(plan, checkpointing=True)
         plan = plan.shrink()
 
@@ -248,12 +268,13 @@ def _has_native_bf16(device: str) -> bool:
     return device == "cpu" and torch.cpu._is_avx512_bf16_supported()
 
 
-def _get_free_device_bytes(device: str, free_host_bytes: int) -> int:
+def _find_max_training_bytes(device: str, spare_main_bytes: int) -> int:
+    """Return the memory that training may use on `device`. `spare_main_bytes` is what the node leaves free."""
     if device == "cuda":
         # The driver counts the memory of an earlier trainer in this process as used, until torch has returned it.
         gc.collect()
         torch.cuda.empty_cache()
         return int(USABLE_FRACTION * torch.cuda.mem_get_info()[0])
     if device == "mps":  # Apple GPUs share the main memory.
-        return min(int(USABLE_FRACTION * torch.mps.recommended_max_memory()), free_host_bytes)
-    return free_host_bytes
+        return min(int(USABLE_FRACTION * torch.mps.recommended_max_memory()), spare_main_bytes)
+    return spare_main_bytes
