@@ -40,13 +40,18 @@ def check_idle_supported(only_idle: bool) -> bool:
 def read_other_cpu_s() -> float:
     """Return the CPU seconds that other programs have used since boot, without the user-mode time of niced ones."""
     user, _nice, system, _idle, _waiting, irq, soft_irq, *_ = map(int, STAT.read_text().split("\n", 1)[0].split()[1:])
-    own = 0
+    own = 0  # Like the values above, this is in clock ticks.
     for task in TASKS.iterdir():
         with suppress(OSError):  # The thread may have exited since it was listed.
-            fields = (task / "stat").read_text().rpartition(")")[2].split()
-            # Fields 11, 12 and 16 are the thread's user time, system time and nice value. A niced thread's user time is
-            # part of `_nice`, which the total below omits. Adding that time to `own` would remove it a second time.
-            own += int(fields[12]) + (int(fields[11]) if int(fields[16]) <= 0 else 0)
+            # The line is "id (name) state ...", and the name may contain anything. proc(5) numbers the fields from 1,
+            # so those after the name start at 3.
+            fields = dict(enumerate((task / "stat").read_text().rpartition(")")[2].split(), start=3))
+            thread_user = int(fields[14])
+            thread_system = int(fields[15])
+            is_niced = int(fields[19]) > 0
+            own += thread_system
+            if not is_niced:  # A niced thread's user time is in `_nice`, which the total below already omits.
+                own += thread_user
     return (user + system + irq + soft_irq - own) / os.sysconf("SC_CLK_TCK")
 
 

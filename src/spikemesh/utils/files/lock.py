@@ -3,6 +3,9 @@
 A node holds `folder_lock` while it runs, and other commands test that with `is_locked`. `mark_in_use` and `is_unused`
 tell a temporary file that is being written from one that a crash left. `find_unsafe_filesystem` detects the file
 systems on which other machines may not see these locks.
+
+`lock_file` is `flock` without waiting: if the lock is taken, it raises `BlockingIOError` at once. Locks are exclusive
+unless they say `shared`. The only way to test a lock is to take it for a moment.
 """
 
 from __future__ import annotations
@@ -82,12 +85,13 @@ def _lock_despite_probes(fd: int) -> None:
         with contextlib.suppress(BlockingIOError):
             return lock_file(fd)
         time.sleep(wait_s)
-    lock_file(fd)
+    lock_file(fd)  # The last attempt lets the error through.
 
 
 def is_locked(folder: Path) -> bool:
     """Return whether any process holds the `folder_lock` of `folder`. Writes nothing."""
     try:
+        # A shared lock conflicts with the node's exclusive one, but not with another probe at the same moment.
         return not _can_lock(folder / "lock", shared=True)
     except OSError:  # There is no lock file.
         return False
@@ -98,7 +102,8 @@ def mark_in_use(path: Path) -> Iterator[None]:
     """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # Ignoring an error is safe: on a file system without locks, nothing is ever removed as abandoned.
+        # Errors are ignored. If the file system has no locks, `is_unused` fails too, so nothing is removed. Nor should
+        # the lock be taken: `path` is new and has a random name, and the cleanup probes only old files.
         with contextlib.suppress(OSError):
             lock_file(fd)
         yield
@@ -109,17 +114,17 @@ def mark_in_use(path: Path) -> Iterator[None]:
 def is_unused(path: Path) -> bool:
     """Return True only if it is certain that no process has marked `path` as in use."""
     try:
-        return _can_lock(path, shared=False)
+        return _can_lock(path, shared=False)  # The same kind of lock as in `mark_in_use`, so it fails where that does.
     except OSError:
         return False
 
 
 def _can_lock(path: Path, *, shared: bool) -> bool:
     """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # Without O_NONBLOCK, a named pipe would hang this.
     try:
         lock_file(fd, shared=shared)
-    except OSError:
+    except OSError:  # The lock is taken, or the file system has no locks.
         return False
     finally:
         os.close(fd)

@@ -2,7 +2,10 @@
 // Floats is a SIMD vector with one neuron per lane, and a *job* is the struct of a kernel's arguments.
 //
 // At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
-// resets to 0. Otherwise v = u. A *graded* event is unit * min(1 + floor((u - threshold) / unit), max_event).
+// resets to 0. Otherwise v = u. A *graded* event has a size: it is a multiple of the step `unit`, by an integer level
+// from 1 to `max_event`. The level is 1 at the threshold, and rises by 1 for each further `unit` of potential:
+//
+//     y = unit * min(1 + floor((u - threshold) / unit), max_event)
 #pragma once
 #include "lif.hpp"
 #include "vectors.hpp"
@@ -43,10 +46,13 @@ INLINE Floats compute_event(Floats u, Floats threshold, EventScale scale) {
 INLINE Floats zero_if_fired(Floats x, Floats u, Floats threshold) { return u >= threshold ? Floats{} : x; }
 
 // An event is a step function of u, so training uses a smooth *surrogate* gradient, the derivative of an arctangent.
-// Events grow while u - threshold is between 0 and `span`. With a = surrogate_slope and d as the distance from that
-// interval:
+// Events grow while u - threshold is between 0 and `span`. Let d be the distance from that interval, and let a be
+// `surrogate_slope`, the user's setting for how high and narrow the gradient is. Then:
 //
 //     d event / du = (a / 2) / (1 + (pi / 2 * a * d / unit)**2) = 1 / (floor + (slope * d)**2)
+//
+// The second form needs fewer operations. Its constants are floor = 2 / a, the smallest value of the denominator (this
+// is no rounding), and slope = pi * sqrt(a / 2) / unit.
 struct Surrogate {
     Floats slope, floor, span;
 };
@@ -63,7 +69,13 @@ INLINE Surrogate make_surrogate(float surrogate_slope, EventScale scale) {
 //
 // `grad_y` is the gradient of the events. On entry, `grad` is the gradient of the next token's input current. For the
 // `last` token, it is the gradient of the final potential instead. On return, `grad` is the gradient of this token's
-// input current. `sum_leak` and `sum_threshold` accumulate the parameter gradients.
+// input current. Two sums over the tokens accumulate the parameter gradients:
+//
+//     sum_threshold -= grad_y[t] * (d event / du)
+//     sum_leak += grad_x[t + 1] * v[t]
+//
+// The second follows from u[t + 1] = leak * v[t] + x[t + 1], where v[t] is 0 if the neuron fired and u[t] otherwise.
+// The last token has no such term, and the caller adds the one for the initial potential.
 template <Firing firing, bool last>
 INLINE void backward_step(Floats u, Floats grad_y, Floats leak, Floats threshold, const Surrogate& surrogate,
                           Floats& grad, Floats& sum_leak, Floats& sum_threshold) {

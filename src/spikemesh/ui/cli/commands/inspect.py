@@ -133,10 +133,11 @@ def _print_report(report: InspectReport) -> None:
     recipe = report.recipe
     if recipe is None:
         return
-    print(
-        f"Merged by {recipe.method} from {format_count(len(recipe.sources), 'checkpoint')}"
-        + (f" against the base {recipe.base[:16]}" if recipe.base else "")
-        + (":" if report.unchanged else ", and modified since:")
-    )
+    heading = f"Merged by {recipe.method} from {format_count(len(recipe.sources), 'checkpoint')}"
+    if recipe.base:
+        heading += f" against the base {recipe.base[:16]}"
+    if not report.unchanged:  # The tensors no longer match the checksum that the merge wrote into the file.
+        heading += ", and modified since"
+    print(f"{heading}:")  # The merged checkpoints follow, one per line.
     for source in report.sources:
         print(f"  weight {source.weight}  hash {source.content_hash[:16]}")

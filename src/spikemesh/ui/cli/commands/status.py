@@ -62,7 +62,7 @@ def status(
     if statistics is None:
         from spikemesh.run.folder import RunFolder  # Slow to import, so it is loaded only to explain the error.
 
-        RunFolder.open_existing(folder)
+        RunFolder.open_existing(folder)  # Raises a better error than those below if this is not a run's folder.
         if is_running:
             raise TicketError(f"the node in {folder} is starting for the first time and has no status yet. Try again.")
         raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
@@ -172,9 +172,9 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     worker = stats.worker
     now_s = time.time()
     request = read_pause(folder, now_s)
-    if request is not None:  # It also holds while the node is stopped.
+    if request is not None:  # The user's `spikemesh pause` is saved in a file, so it outlasts a stop of the node.
         yield "paused", str(request.describe(folder, now_s))
-    elif is_running and worker is not None and worker.pause_reason is not None:
+    elif is_running and worker is not None and worker.pause_reason is not None:  # For example, `--hours`.
         yield "paused", str(worker.pause_reason)
     has_loss_curve = stats.dataset is not None and stats.dataset.loss_curve_nats
     if worker is not None:
@@ -196,7 +196,8 @@ def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: 
     has_speed = is_running and worker.state == "training" and worker.tokens_per_s
     speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
     loss = "" if worker.loss is None else f", loss {unit.format(worker.loss)}"
-    state = f"{worker.state}, " if is_running or worker.state == "done" else ""
+    is_state_current = is_running or worker.state == "done"  # A stopped node may have last saved "training".
+    state = f"{worker.state}, " if is_state_current else ""
     total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
     return f"{state}round {worker.round}{total}{speed}{loss}"
 
