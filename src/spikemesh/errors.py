@@ -168,9 +168,9 @@ def join_sentences(*sentences: str) -> str:
 
 def check_is_list(value: object, what: str) -> None:
     """Raise `ValueError` if `value` is a single string, path or mapping instead of a list of them."""
-    if isinstance(value, str | PathLike | Mapping):
-        kind = "state dict" if isinstance(value, Mapping) else "path" if isinstance(value, PathLike) else "string"
-        raise ValueError(f"expected a list of {what}, got one {kind}: wrap it in a list")
+    for single_type, kind in ((Mapping, "state dict"), (PathLike, "path"), (str, "string")):
+        if isinstance(value, single_type):
+            raise ValueError(f"expected a list of {what}, got one {kind}: wrap it in a list")
 
 
 def first_expected_error(error: BaseException) -> BaseException | None:

@@ -133,7 +133,9 @@ def prepare_join(
             "folder on a shared disk.",
             hint="Ask where the bucket is, and pass its path or URL (--bucket).",
         )
-    eval_data = decode_path(config.eval_data) if config.eval_data and "eval-data" in options else None
+    eval_data = None
+    if config.eval_data and "eval-data" in options:  # Check only a path that was given now, and not a saved one.
+        eval_data = decode_path(config.eval_data)
     check_dataset_exists(eval_data)
     training = prepare_training(run_folder, config) if config.train else None
     if eval_data is not None and model.check_eval_data is not None:

@@ -25,7 +25,11 @@ MAX_WORD = 16
 
 def context_length(order: int, num_rows: int) -> int:
     """Return how many of the most recent tokens determine the row."""
-    return num_rows - 1 if order == LINE else order or MAX_WORD
+    if order == LINE:
+        return num_rows - 1
+    if order == WORD:
+        return MAX_WORD
+    return order
 
 
 def lookup_rows(order: int, num_rows: int, history: Any, *, length: int) -> Any:

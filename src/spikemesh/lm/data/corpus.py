@@ -263,7 +263,9 @@ def _split(documents: Sequence[Document]) -> _Split:
     num_bytes = sum(len(d.text) for d in documents)
     split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
     small = sorted((d for d in documents if d.name not in split_names), key=lambda d: _hash_name(d.name))
-    candidates = [d for d in small if _is_held_out(d.name)] or ([] if split_names else small[:1])
+    candidates = [d for d in small if _is_held_out(d.name)]
+    if not candidates and not split_names:  # Nothing would be held out, so take the document with the lowest hash.
+        candidates = small[:1]
     whole_names = set[str]()
     budget = num_bytes * MAX_HELD_OUT_PERCENT // 100
     budget -= sum(len(d.text) - _get_split_offset(d) for d in documents if d.name in split_names)

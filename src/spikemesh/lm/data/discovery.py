@@ -270,7 +270,10 @@ def _iter_documents(path: Path, name: str, column: str, scratch: ScratchFile) ->
         if head.startswith(COLUMNAR_MAGICS):
             yield from _iter_rows(name, read_column(iter_columnar_rows(path, head, column), column), scratch)
             return
-        if stream := open_compressed(path, head) or (path.open("rb") if find_bom_encoding(head) else None):
+        stream = open_compressed(path, head)
+        if not stream and find_bom_encoding(head):  # A byte order mark names an encoding that must be converted.
+            stream = path.open("rb")
+        if stream:
             with stream:
                 text = scratch.append(iter_utf8_blocks(iter_blocks(stream)))
         else:

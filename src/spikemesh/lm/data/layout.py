@@ -56,7 +56,8 @@ def find_splits(sizes: Mapping[str, int]) -> dict[str, str]:
     """
     splits = {name: split for name in sizes if (split := find_split(name))}
     has_most_bytes = 2 * sum(sizes[name] for name in splits) > sum(sizes[n] for n in sizes if not is_description(n))
-    return splits if has_most_bytes and {TRAIN} < set(splits.values()) else {}
+    has_train_and_other = {TRAIN} < set(splits.values())
+    return splits if has_most_bytes and has_train_and_other else {}
 
 
 def find_unused(sizes: Mapping[str, int], splits: Mapping[str, str], *, for_scoring: bool) -> dict[str, str]:

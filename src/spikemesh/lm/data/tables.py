@@ -52,7 +52,8 @@ def _format_item(item: Mapping[str, object]) -> str | None:
         if role in item and (content in item or "tool_calls" in item):
             text = _to_text(item.get(content))
             return text and f"{item[role]}: {text}\n"
-    return _to_text(item.get("text")) if "type" in item or "text" in item else None
+    is_content_part = "type" in item or "text" in item
+    return _to_text(item.get("text")) if is_content_part else None
 
 
 def _explain_missing_text(row: object, number: int, column: str) -> DataError:

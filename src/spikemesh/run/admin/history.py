@@ -157,7 +157,9 @@ def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
         return "sealer"
     if roster.is_member(key, None if last is None else last.proof):
         return "member"
-    return "revoked" if last is None or last.guest is None else "guest"
+    if last is not None and last.guest is not None:
+        return "guest"
+    return "revoked"
 
 
 def read_log(
@@ -205,6 +207,13 @@ def read_log(
 
 def _describe_update(roster: Roster, record: Record, removal: RemovalReason | None) -> LogEntry:
     body = record.body
+    loss_source: Literal["worker", "sealer"] | None
+    if body.loss_change is None:
+        loss_source = None
+    elif body.guest is None:
+        loss_source = "worker"
+    else:  # The sealer has measured the change when it validated the guest's update.
+        loss_source = "sealer"
     return LogEntry(
         id=record.id.hex(),
         worker=body.worker.hex(),
@@ -218,7 +227,7 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         num_bytes=body.delta_bytes,
         num_tokens=body.num_tokens,
         loss_change_nats=body.loss_change,
-        loss_source=None if body.loss_change is None else "worker" if body.guest is None else "sealer",
+        loss_source=loss_source,
     )
 
 

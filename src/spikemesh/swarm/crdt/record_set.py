@@ -217,8 +217,9 @@ class RecordSet:
     def is_member(self, key: bytes) -> bool:
         """Return whether the records show that `key` is a member: by a decision, or by its latest update's invite."""
         latest = self.get_latest(key)
-        proof = None if latest is None or latest.guest is not None else latest.proof
-        return self.roster.is_member(key, proof)
+        if latest is None or latest.guest is not None:  # No update shows an invite of `key`.
+            return self.roster.is_member(key, None)
+        return self.roster.is_member(key, latest.proof)
 
     def find_invites(self, key: bytes) -> list[bytes]:
         """Return the public keys of the invites under which `key` has published, ascending."""

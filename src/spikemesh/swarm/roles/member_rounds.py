@@ -25,7 +25,9 @@ def estimate_completed_rounds(records: RecordSet, reachable_ids: Collection[byte
         if key == ignored:
             continue
         latest = records.get_latest(key)
-        if latest is not None and latest.guest is None and count > 1 and records.is_member(key):
+        if latest is None or latest.guest is not None:
+            continue
+        if count > 1 and records.is_member(key):
             rounds[key] = latest.round
     if not rounds:
         return 0

@@ -358,7 +358,9 @@ class Admission:
         stored = await self._offload(self._ledger.sums.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a stalling peer cannot hold up the bucket's poll.
         is_peer = isinstance(source, PeerAddress)
-        sources = [source, signer.address] if is_peer and signer is not None else [source]
+        sources = [source]
+        if is_peer and signer is not None:
+            sources.append(signer.address)
         blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
         try:
             await self._offload(self._ledger.sums.check_delta, body, blob)

@@ -174,7 +174,8 @@ def find_changes(old: State, new: State) -> State:
 
 def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -> NodeSection:
     worker = stats.worker
-    training = worker if is_running and worker and worker.state == "training" else None
+    is_training = is_running and worker is not None and worker.state == "training"
+    training = worker if is_training else None
     warnings = [notice for notice in find_notices(stats, is_running=is_running) if notice != health]
     color: str = health.level
     if health.code in WORKING:

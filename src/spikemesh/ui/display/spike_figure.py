@@ -168,16 +168,16 @@ def _get_column_x(position: int) -> float:
 
 def _draw_text(axes: Axes, trace: SpikeTrace, y: float) -> None:
     for position, byte in enumerate(trace.text):
-        glyph = WHITESPACE_GLYPHS.get(chr(byte)) or (None if 32 < byte < 127 else "·")
+        is_visible = 32 < byte < 127  # ASCII without whitespace and control characters
         axes.text(
             _get_column_x(position) + COLUMN_WIDTH / 2,
             y,
-            glyph or chr(byte),
+            chr(byte) if is_visible else WHITESPACE_GLYPHS.get(chr(byte), "·"),
             ha="center",
             family="monospace",
             fontsize=FONT_SIZE,
             fontweight="normal" if position < trace.prompt_length else "bold",
-            color=LIGHT["muted" if glyph else "ink"],
+            color=LIGHT["ink" if is_visible else "muted"],
         )
     axes.text(_get_column_x(len(trace.text)) + 10, y, "rate", color=LIGHT["muted"], fontsize=9)
 

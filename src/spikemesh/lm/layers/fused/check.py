@@ -101,7 +101,9 @@ def _find_wrong_case(make_cases: Callable[[], Iterable[Case]], device: torch.dev
         actual = run_both_passes(case.fused, [x.to(device) for x in case.inputs])
         expected = run_both_passes(case.plain, [x.float() if x.is_floating_point() else x for x in case.inputs])
         for one, other in zip(actual, expected, strict=True):
-            limit = tolerance * float(other.abs().max()) if other.is_floating_point() and other.numel() else 0
+            limit = 0.0  # Integers must be equal, and an empty tensor has no maximum.
+            if other.is_floating_point() and other.numel():
+                limit = tolerance * float(other.abs().max())
             if not bool(((one.cpu() - other).abs() <= limit).all()):
                 return case.name
     return None

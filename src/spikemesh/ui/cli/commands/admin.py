@@ -200,7 +200,8 @@ def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measur
     rows = [_format_row(entry, unit.scale, measure=measure) for entry in entries]
     print_table(("update", "time", "worker", "name", "invite", *numbers, ""), rows, right=numbers)
     if any(entry.loss_source == "worker" for entry in entries):
-        hint = "" if measure or model.make_evaluator is None else "; --measure checks it"
+        suggests_measuring = not measure and model.make_evaluator is not None
+        hint = "; --measure checks it" if suggests_measuring else ""
         print(f"\n* as reported by the worker{hint}")
 
 

@@ -34,7 +34,8 @@ def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool
     """Show a preview and return whether to sign. Ask before a history reset, and before a ban from outdated state."""
     if preview.added_sealers and not dry_run:
         return True
-    will_ask = (preview.has_reset or preview.may_be_outdated) and not (dry_run or yes)
+    is_risky = preview.has_reset or preview.may_be_outdated
+    will_ask = is_risky and not dry_run and not yes
     if will_ask or not as_json:
         print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
     if not will_ask:
