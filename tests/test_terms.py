@@ -15,6 +15,7 @@ SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md"
 """Elsewhere, a model has heads and training has epochs."""
 
 MEMBERSHIP = (
+    "docs/design/rival-resets.md",
     "src/spikemesh/swarm",
     "src/spikemesh/run/admin",
     *(f"docs/design/{page}.md" for page in ("membership", "bucket", "store", "restore-points", "threat-model")),

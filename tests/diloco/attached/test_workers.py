@@ -218,8 +218,9 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         ["eval", folder, "--data", __file__],
         ["admin", "log", folder, "--measure"],
     ):
-        code, _, err = run(*command)
-        assert code == 3 and "needs one of spikemesh's own spiking models" in err, command
+        assert run(*command)[0] == 3, command
+    with pytest.raises(ModelMismatch):
+        spikemesh.open(folder).log(measure=True)
     for options in (["out", "--format", "hf"], ["out.safetensors", "--quantize", "int8"]):
         code, _, err = run("export", folder, "-o", tmp_path / options[0], *options[1:])
         assert code == 2 and "Omit --format and --quantize" in " ".join(err.split())

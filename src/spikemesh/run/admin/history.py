@@ -185,9 +185,10 @@ def read_log(
         return [*entries.values()]
 
     # Undo the updates one by one, newest first, and evaluate the model after each.
-    if model.make_evaluator is None:
+    make_evaluator = model.for_run(merged.genesis).make_evaluator
+    if make_evaluator is None:
         raise ModelMismatch("only your own code can measure the loss of this run's model.")
-    evaluate = model.make_evaluator(merged.genesis, folder.read_config())
+    evaluate = make_evaluator(merged.genesis, folder.read_config())
     newest_first = [record for record, removal in reversed(listed) if removal is None]
     progress.begin("measuring the held-out loss", len(newest_first), "updates")
     loss_with = to_finite(evaluate(merged.theta))

@@ -6,7 +6,7 @@ holds one. A *guest* has no invite, so a sealer tests its update and signs it in
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
-*rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/membership.md.
+*rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/rival-resets.md.
 """
 
 from __future__ import annotations
