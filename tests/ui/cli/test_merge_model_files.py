@@ -77,6 +77,18 @@ def test_c_reads_a_merge_directly_whatever_the_indices_of_its_inputs() -> None:
         assert not spikemesh.verify(merged, inputs, base=options.get("base")).differences
 
 
+def test_copied_files_do_not_depend_on_the_order_of_the_folders() -> None:
+    """The runtime's index belongs to no input, and so must not make the first input count more."""
+    folders = [Path("a"), Path("b")]
+    for seed, folder in enumerate(folders):
+        folder.mkdir()
+        save(seed).rename(folder / "model.safetensors")
+        (folder / "generation_config.json").write_text(f'{{"seed": {seed}}}')
+    spikemesh.merge(folders, out="forward")
+    spikemesh.merge(folders[::-1], out="backward")
+    assert Path("forward/generation_config.json").read_text() == Path("backward/generation_config.json").read_text()
+
+
 def test_merge_with_another_layout_has_no_index() -> None:
     inputs = save(0), save(1)
     half = merge("half", *inputs, dtype="f16")

@@ -63,7 +63,8 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
     With `must_fit`, raise `CheckpointError` if that folder has files to copy, but its model lacks some output tensor.
     """
     plan = prepared.plan
-    num_supplied = Counter(index for tensor in plan.tensors for index in tensor.operand_indices)
+    supplied = [tensor for tensor in plan.tensors if not tensor.is_computed]
+    num_supplied = Counter(index for tensor in supplied for index in tensor.operand_indices)
     models = []
     for index, source in enumerate(prepared.sources):
         models += [(index, checkpoint) for checkpoint in source.holders]

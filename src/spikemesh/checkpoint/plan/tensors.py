@@ -74,6 +74,8 @@ class MergedTensor:
     base: Tensor | None = None
     mask: Tensor | None = None
     copied: bool = False
+    is_computed: bool = False
+    """Whether the tensor belongs to no checkpoint. Its source is then only borrowed (see `Plan.add_copy`)."""
     """Whether the tensor is copied from one source or from the base, instead of being merged."""
     integer_rule: IntegerRule = IntegerRule.REFUSE
     picked_source: int | None = None
@@ -132,7 +134,9 @@ class Plan:
         # `tensor` is a `TensorView`, which the engine does not hash. Borrowing a source that already contributes keeps
         # the check for unused inputs correct.
         index, _ = self.tensors[0].sources[0]
-        copy = MergedTensor(result=tensor, dtype=tensor.dtype, sources=((index, tensor),), copied=True)
+        copy = MergedTensor(
+            result=tensor, dtype=tensor.dtype, sources=((index, tensor),), copied=True, is_computed=True
+        )
         return replace(self, tensors=sorted([*self.tensors, copy], key=lambda planned: planned.name))
 
     @property
