@@ -24,8 +24,10 @@ from spikemesh.lm.layers.fused.kernels.norm import load_gated
 @triton.jit
 def _locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
     """Return this program's lanes, their neurons and batch rows, and which of them exist."""
-    lane = tl.program_id(0).to(tl.int64) * block_size + tl.arange(0, block_size)
-    return lane, lane // batch_size, lane % batch_size, lane < num_lanes
+    # Lanes have 32-bit indices, which saves registers. A neuron's offset in the activations can need 64 bits.
+    lane = tl.program_id(0) * block_size + tl.arange(0, block_size)
+    neuron = (lane // batch_size).to(tl.int64)
+    return lane, neuron, lane % batch_size, lane < num_lanes
 
 
 @triton.jit
