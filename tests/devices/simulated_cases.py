@@ -43,7 +43,7 @@ ALL_PARTS = {
     "train.warmup_ratio": 0.0,
     "train.learning_rate": 0.01,
 }
-JOIN_OPTIONS = {**LOOPBACK, "options": {"nice": 0}}
+JOIN_OPTIONS = {**LOOPBACK, "seed": 0, "options": {"nice": 0}}
 """At a low priority, a trainer would hardly run beside other tests."""
 
 

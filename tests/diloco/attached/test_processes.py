@@ -103,7 +103,7 @@ def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     overrides = {"train.batch_size": 5, "train.tbptt_sequences": 2, "train.inner_steps": 12, "outer.topk_fraction": 1.0}
     alone, ranks = (spikemesh.create(tmp_path / name, preset="tiny", rounds=1, overrides=overrides) for name in "ab")
     start = torch.from_numpy(read_merged_weights(alone.path).theta)
-    with spikemesh.join(alone, threads=1, **LOOPBACK) as node:
+    with spikemesh.join(alone, seed=0, threads=1, **LOOPBACK) as node:
         node.wait(hang.HANG_S)
     # torchrun listens on all interfaces, so it gets a network namespace of its own.
     srun = """unshare --net sh -c 'ip link set lo up && exec "$@"' srun "$@\""""
@@ -116,7 +116,7 @@ def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     slurm = {"SLURM_JOB_NODELIST": "a", "SLURM_JOB_NUM_NODES": "1", "SLURM_GPUS_ON_NODE": "2", "SLURM_JOB_ID": "7"}
     environment = os.environ | attached_ranks.ENVIRONMENT | slurm
     environment["PATH"] = f"{tmp_path}:{environment['PATH']}"
-    command = ["bash", ROOT / "examples" / "slurm.sbatch", ranks.path, "--bind", LOOPBACK["bind"]]
+    command = ["bash", ROOT / "examples" / "slurm.sbatch", ranks.path, "--seed", "0", "--bind", LOOPBACK["bind"]]
     process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True)
     try:
         hang.wait_until(lambda: process.poll() is not None or bool(ranks.log()), lambda: "no update")
