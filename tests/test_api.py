@@ -105,6 +105,7 @@ def test_wait_raises_the_error_that_stopped_the_node(tmp_path: Path, monkeypatch
     events: list[Any] = []
     with spikemesh.join(tmp_path / "run", train=False, on_event=events.append, **OPTIONS) as run:
         assert spikemesh.Code.NODE_STARTED in {event.code for event in events}
+        hang.wait_until(lambda: spikemesh.Code.TRAINING_DISABLED in {event.code for event in events}, lambda: events)
         assert run.ticket.startswith("spikemesh")
         with pytest.raises(spikemesh.errors.StoreBusy):
             spikemesh.join(tmp_path / "run", train=False, **OPTIONS)

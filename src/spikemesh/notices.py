@@ -42,6 +42,7 @@ class Code(StrEnum):
     NODE_STOPPED = auto()
     LIMITS_ACTIVE = auto()
     TIME_LIMIT_REACHED = auto()
+    TRAINING_DISABLED = auto()
     NOT_ADMITTED = auto()
     NEEDS_TRAINING_SCRIPT = auto()
     IDENTITY_RENEWED = auto()

@@ -202,6 +202,10 @@ async def run_node(
                 text = "only its own script can train this run's model, so this node only stores and forwards updates"
                 hint = "To train, pass the ticket or folder to `spikemesh.attach` in the run's training script."
                 session.node.events.emit(Notice.warning(Code.NEEDS_TRAINING_SCRIPT, text, hint=hint))
+            elif plan.training is None:  # The option is saved, so the user may have passed it long ago.
+                text = "this node does not train, and only stores and forwards updates"
+                hint = "To train, start it with --train."
+                session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()
             await until(_run_tasks(session, contact, training, needs_new_key, was_sealer=was_sealer))
             await _upload_last_updates(session.node)

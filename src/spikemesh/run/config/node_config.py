@@ -40,7 +40,7 @@ VERSION = 1
 FILE_NAME = "config.toml"
 HEADER = """\
 # Saved options of this node. They apply at every start until you change them.
-# Lines that start with # show the default value.
+# Lines that start with # show the default value. spikemesh rewrites this file when it changes an option.
 """
 
 MAX_KEEP_GB = 1e6

@@ -8,6 +8,7 @@ node keeps on disk.
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -101,9 +102,11 @@ def plan(
             print(f"  {label:<22}{text}")
     timing = result.timing
     if timing is None:
+        measured_preset = "PRESET" if assignments else shlex.quote(preset)
         print(
             "\nDurations need a worker's speed, and there is no estimate for this model and batch shape. Measure it "
-            "on a typical worker with `spikemesh doctor --bench --preset PRESET`, and pass it as --tokens-per-s."
+            f"on a typical worker with `spikemesh doctor --bench --preset {measured_preset}`, and pass it as "
+            "--tokens-per-s."
         )
         if assignments:
             print("For PRESET, pass a file with the output of `spikemesh init --show NAME --set ...`.")
