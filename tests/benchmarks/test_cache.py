@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks.common import cache
 
+pytestmark = pytest.mark.long
+
 
 def test_only_changed_or_selected_runs_are_measured_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(cache, "RESULTS", tmp_path)

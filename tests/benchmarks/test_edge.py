@@ -29,6 +29,8 @@ from benchmarks.model.quality.tuning import STARTS, find_best, tune
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.lm.model import ModelConfig, Role, initialize, write_model_file
 
+pytestmark = pytest.mark.long
+
 TEXT = Path(argparse.__file__).read_bytes()
 SHAPE = Shape(width=64, hidden=96, num_layers=2)
 TINY = replace(STARTS["aided"], size=60_000, num_layers=1)
@@ -148,7 +150,6 @@ def test_rotating_neighbors_of_the_files_queries_and_keys_gives_our_attention_sc
     torch.testing.assert_close(their_queries @ their_keys.mT, queries @ keys.mT)
 
 
-@pytest.mark.long
 def test_every_memory_loop_reads_its_whole_buffer_once_per_step(tmp_path: Path) -> None:
     program = build_timer("memory", tmp_path)
     for loop in LOOPS.values():
@@ -156,7 +157,6 @@ def test_every_memory_loop_reads_its_whole_buffer_once_per_step(tmp_path: Path) 
             assert timer.take_turn(b"12345", num_untimed=2).num_bytes_read == 3 << 21
 
 
-@pytest.mark.long
 @torch.no_grad()
 def test_the_runtimes_timer_reads_on_from_turn_to_turn(tmp_path: Path) -> None:
     tokens = np.frombuffer(TEXT[:256], np.uint8).astype(np.int64)

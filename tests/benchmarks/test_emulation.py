@@ -15,6 +15,8 @@ from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.train import TrainConfig
 
+pytestmark = pytest.mark.long
+
 CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
 
 
