@@ -6,7 +6,7 @@ the same blocks are merged as they are stored, after dequantizing. Otherwise, ea
 matrices while it is read, and the result is a *dense* file.
 
 A compact file also has an *index*, a tensor of settings and offsets for the C runtime. The index is never merged. It is
-removed from the inputs, and computed anew for the output.
+removed from the inputs, and computed again for the output.
 """
 
 from __future__ import annotations
