@@ -167,6 +167,15 @@ def test_tallies_that_follow_each_change_equal_those_of_the_whole_history(steps:
                 check_tally(counted, key, branch)
 
 
+@pytest.mark.parametrize("removed", [Removal(2, 3, "retracted"), Removal(0, 3, "rolled back")])
+def test_latest_update_is_the_same_for_a_newcomer_and_for_a_node_that_saw_the_removal(removed: Removal) -> None:
+    records = [make_record(ADA, seq, None) for seq in (2, 1, 3)]  # The first two were sealed out of order.
+    shelf = Shelf()
+    after = shelf.store(records, (removed,))
+    followed = after.with_tallies_from(shelf.store(records))
+    assert followed.tallies.workers[ADA] == after.tallies.workers[ADA]
+
+
 def count_deltas_per_page(records: list[Record]) -> tuple[int, ...]:
     pages = (records[start : start + PAGE_RECORDS] for start in range(0, len(records), PAGE_RECORDS))
     return tuple(len({record.body.delta_hash for record in page}) for page in pages)

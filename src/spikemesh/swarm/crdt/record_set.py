@@ -200,7 +200,7 @@ class RecordSet:
         return sealed + Counter(record.body.worker for record in self.unsealed.values())
 
     def get_latest(self, key: bytes) -> Update | None:
-        """Return the visible update with the highest sequence number of the worker `key`."""
+        """Return the newest visible update of the worker `key`: its last sealed one, or a later one in the tail."""
         candidates = []
         tally = self.manifest.tallies.workers.get(key)
         if tally is not None and tally.num_updates:

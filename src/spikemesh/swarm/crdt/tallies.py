@@ -37,8 +37,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     """The totals of the updates of one worker. Only this module changes them.
 
     Attributes:
-        latest: The sealed update with the highest sequence number, or a removed one if none is sealed.
-        last_id: The id of the sealed update that comes last in the history. A false sequence number cannot hide it.
+        latest: The sealed update that comes last in the history, or the last removed one if none is sealed.
+        last_id: The id of that update.
         last_position: The position of that update in the history.
         num_updates: The number of sealed updates.
         num_removed: The number of removed updates.
@@ -98,7 +98,7 @@ def update_tallies(
         old: The tallies before the change.
         left: The entries that only the old history has.
         entered: The entries that only the new history has.
-        newest_first: The new history, backward. It is read only to replace a `latest` or `last_id` that has left.
+        newest_first: The new history, backward. It is read only to replace a `latest` that has left.
     """
     editor = _Editor(old)
     for entry in left:
@@ -111,8 +111,8 @@ def update_tallies(
 class _Editor:
     """Changes a copy of some tallies.
 
-    Sums can be subtracted, but `latest` and `last_id` cannot. `_without_latest` and `_without_last` hold the workers
-    who have lost that update. Unless `add` supplies another, `finish` takes the worker's newest sealed one.
+    Sums can be subtracted, but `latest` cannot. `_without_latest` holds the workers who have lost that update, and
+    `finish` looks for their last remaining one.
     """
 
     def __init__(self, old: Tallies) -> None:
@@ -120,7 +120,6 @@ class _Editor:
         self._changed: dict[bytes, Tally] = {}
         self._virtual_workers = Counter(old.virtual_workers)
         self._without_latest: set[bytes] = set()
-        self._without_last: set[bytes] = set()
 
     def add(self, entry: Entry) -> None:
         body = entry.record.body
@@ -130,36 +129,31 @@ class _Editor:
             tally.invites |= {body.proof.invite}
         if entry.removal == "retracted":
             tally.retracted = (*tally.retracted, entry.record.id)[-MAX_LISTED_RETRACTIONS:]
-        if entry.removal is None and (tally.num_updates == 0 or get_order(body) >= get_order(tally.latest)):
-            self._set_latest(tally, entry)
-        if entry.removal is None and (tally.num_updates == 0 or entry.position >= tally.last_position):
-            self._set_last(tally, entry)
+        # A sealed update takes precedence over a removed one, and then a later update over an earlier one.
+        if (entry.removal is None, entry.position) >= (tally.num_updates > 0, tally.last_position):
+            _set_latest(tally, entry)
         self._count(tally, entry, 1)
 
     def subtract(self, entry: Entry) -> None:
         record_id = entry.record.id
         tally = self._edit(entry)
         tally.retracted = tuple(other for other in tally.retracted if other != record_id)
-        if entry.record.body == tally.latest:
+        if entry.position == tally.last_position:
             self._without_latest.add(entry.record.body.worker)
-        if record_id == tally.last_id:
-            self._without_last.add(entry.record.body.worker)
         self._count(tally, entry, -1)
 
     def finish(self, newest_first: Iterator[Entry]) -> Tallies:
-        self._without_latest = {key for key in self._without_latest if self._changed[key].num_updates}
-        self._without_last = {key for key in self._without_last if self._changed[key].num_updates}
-        while self._without_latest or self._without_last:
-            entry = next(newest_first)
-            worker = entry.record.body.worker
-            if entry.removal is None and worker in self._without_latest:
-                self._set_latest(self._changed[worker], entry)
-            if entry.removal is None and worker in self._without_last:
-                self._set_last(self._changed[worker], entry)
         workers = self._old.workers | self._changed
         for key, tally in self._changed.items():
             if tally.num_updates == 0 and tally.num_removed == 0:
                 del workers[key]
+                self._without_latest.discard(key)
+        while self._without_latest:
+            entry = next(newest_first)
+            worker = entry.record.body.worker
+            if worker in self._without_latest and (entry.removal is None or workers[worker].num_updates == 0):
+                _set_latest(workers[worker], entry)
+                self._without_latest.remove(worker)
         # The unary plus drops the counts that have reached zero.
         return Tallies(workers, dict(+self._virtual_workers), self._old.page_delta_bytes)
 
@@ -171,15 +165,6 @@ class _Editor:
             self._changed[worker] = msgspec.structs.replace(self._old.workers.get(worker, first))
         return self._changed[worker]
 
-    def _set_latest(self, tally: Tally, entry: Entry) -> None:
-        tally.latest = entry.record.body
-        self._without_latest.discard(entry.record.body.worker)
-
-    def _set_last(self, tally: Tally, entry: Entry) -> None:
-        tally.last_id = entry.record.id
-        tally.last_position = entry.position
-        self._without_last.discard(entry.record.body.worker)
-
     def _count(self, tally: Tally, entry: Entry, sign: int) -> None:
         if entry.removal is not None:
             tally.num_removed += sign
@@ -190,6 +175,12 @@ class _Editor:
         if body.guest is not None:
             tally.guest_loss_change += sign * (body.loss_change or 0.0)
             self._virtual_workers[body.guest.virtual_worker] += sign
+
+
+def _set_latest(tally: Tally, entry: Entry) -> None:
+    tally.latest = entry.record.body
+    tally.last_id = entry.record.id
+    tally.last_position = entry.position
 
 
 def get_order(update: Update) -> tuple[int, int]:
