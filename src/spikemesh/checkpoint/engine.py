@@ -84,6 +84,13 @@ class Engine:
         self.underflows: Counter[str] = Counter()
         self.non_finite: Counter[str] = Counter()
         self.integer_conflicts: Counter[str] = Counter()
+        self._has_negative_input: set[str] = set()
+        self._has_negative_output: set[str] = set()
+
+    @property
+    def turned_negative(self) -> list[str]:
+        """The tensors that have a negative value only in the output. Any of them may be a variance."""
+        return sorted(self._has_negative_output - self._has_negative_input)
 
     @cached_property
     def content_hashes(self) -> dict[int, str]:
@@ -208,6 +215,19 @@ class Engine:
             self._raise_overflow(tensor, tile.start + counts.first_overflow)
         self._count(self.nonzero, tensor, counts.nonzero)
         self._count(self.underflows, tensor, counts.underflowed)
+        if tensor.method == Method.SUM:  # The results of all other methods lie between their operands.
+            self._record_signs(tensor, operands, out)
+
+    def _record_signs(self, tensor: MergedTensor, operands: Sequence[Bytes], out: Bytes) -> None:
+        """Note whether a tile has negative values. For ordinary weights, the first tile settles the question."""
+        if tensor.name in self._has_negative_input:
+            return
+        if any(scan(values, tensor.dtype).smallest < 0 for values in operands):
+            with self._lock:
+                self._has_negative_input.add(tensor.name)
+        elif scan(out, tensor.result.dtype).smallest < 0:
+            with self._lock:
+                self._has_negative_output.add(tensor.name)
 
     def _handle_non_finite(self, tensor: MergedTensor, tile: Tile, values: Sequence[Bytes], out: Bytes) -> None:
         """Fill in the elements of `out` for which some input is NaN or infinite.

@@ -24,6 +24,7 @@ from spikemesh.checkpoint.engine import Engine
 from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
+from spikemesh.checkpoint.io.loader import find_checkpoint
 from spikemesh.checkpoint.io.state_dict import (
     is_torch_tensor,
     make_array,
@@ -31,12 +32,13 @@ from spikemesh.checkpoint.io.state_dict import (
 )
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.io.writer import CheckpointWriter
-from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder
+from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder, describe_omitted_config
 from spikemesh.checkpoint.plan.config_checks import check_settings
 from spikemesh.checkpoint.plan.options import MergeOptions, check_options
 from spikemesh.checkpoint.plan.prepare import Input, PreparedMerge, prepare_merge
 from spikemesh.checkpoint.plan.weights import Weight
 from spikemesh.checkpoint.report import MergeReport, Preview, build_preview, build_report
+from spikemesh.errors import check_is_list
 from spikemesh.utils.files.capacity import check_space, require_memory
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -104,6 +106,10 @@ def merge(
         1
     """
     check_options(options)
+    check_is_list(inputs, "inputs")
+    for item in (*inputs, base, mask_from):  # A missing input is reported before any problem of the output.
+        if item is not None and not isinstance(item, Mapping):
+            find_checkpoint(Path(item))
     if out is not None:
         check_destination(Path(out), force=force, shard_bytes=shard_bytes)
     with MergeContext(progress, num_threads, converter) as context:
@@ -143,7 +149,9 @@ def preview(
         prepared = prepare_merge(context, inputs, sources, base, mask_from, weights, options)
         if aux_from is None:
             check_settings(prepared.plan)
-        return build_preview(prepared, choose_aux_folder(prepared, Path(out), aux_from))
+        aux_folder = choose_aux_folder(prepared, Path(out), aux_from)
+        plan = build_preview(prepared, aux_folder)
+        return replace(plan, warnings=(*plan.warnings, *describe_omitted_config(prepared, Path(out), aux_folder)))
 
 
 def _merge_in_memory(context: MergeContext, prepared: PreparedMerge, as_torch: bool) -> MergeReport:
@@ -196,7 +204,8 @@ def _merge_to_disk(
     finally:
         writer.discard()
     report = build_report(prepared, engine, out, context.start_time)
-    return replace(report, aux_files=aux_folder, config_changes=changes)
+    warnings = (*report.warnings, *describe_omitted_config(prepared, out, aux_folder))
+    return replace(report, aux_files=aux_folder, config_changes=changes, warnings=warnings)
 
 
 def _update_config(

@@ -7,7 +7,7 @@ fine-tuned from, and a *content hash* identifies a checkpoint by its tensors.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from pathlib import Path
@@ -22,6 +22,7 @@ from spikemesh.checkpoint.plan.prepare import PreparedMerge
 from spikemesh.checkpoint.plan.sources import BASE_INDEX
 from spikemesh.checkpoint.plan.tensors import MergedTensor, Plan
 from spikemesh.checkpoint.recipe import MergeRecipe
+from spikemesh.utils.units import format_list
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,7 +134,7 @@ def build_report(prepared: PreparedMerge, engine: Engine, out: Path | None, star
         missing_from_base=plan.missing_from_base,
         pruned=plan.pruned,
         statistics=tuple(tensor.name for tensor in plan.tensors if tensor.is_statistic),
-        warnings=_list_warnings(prepared),
+        warnings=(*_list_warnings(prepared), *_describe_turned_negative(engine.turned_negative)),
         excluded=plan.excluded,
         ignored=_list_ignored(prepared),
         underflows=dict(sorted(engine.underflows.items())),
@@ -197,4 +198,16 @@ def _list_warnings(prepared: PreparedMerge) -> tuple[str, ...]:
         *prepared.conversion.warnings,
         *describe_spectral_norm(prepared.plan),
         *describe_stripped_submodules(prepared.plan, prepared.settings.strip_prefix),
+    )
+
+
+def _describe_turned_negative(names: Sequence[str]) -> tuple[str, ...]:
+    """Return a warning if there are such tensors. It is no error, because a norm's gain may well become negative."""
+    if not names:
+        return ()
+    listed = format_list([repr(name[:200]) for name in names])
+    return (
+        f"the sum has produced negative values in {listed}, where no input has any. If such a tensor is a variance, "
+        "the model will compute NaN. In that case, take the tensor from one input (--take PATTERN=INPUT), or use "
+        "positive weights that add up to at most 1.",
     )

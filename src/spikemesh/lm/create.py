@@ -29,7 +29,7 @@ from spikemesh.lm.data import Corpus, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.loading import ARCHITECTURE, read_model, read_model_config
+from spikemesh.lm.loading import ARCHITECTURE, find_source_run, read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import (
     DEFAULT_PRESET,
@@ -106,11 +106,13 @@ def create_requested_run(
     Returns:
         What the run has inherited, if it continues from a trained spiking model.
     """
+    source = request.init_from
+    if source is not None:
+        find_source_run(source)
     folder.require_new()
     network: dict[str, object] = {"bucket": request.buckets}
     if request.relay is not None:
         network["relay"] = request.relay
-    source = request.init_from
     if source is None:
         _create_from_scratch(folder, request, network, progress, on_dataset)
         return None

@@ -21,6 +21,7 @@ from spikemesh.swarm.crdt import Genesis
 if TYPE_CHECKING:
     from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM
     from spikemesh.lm.model.quantization import WeightFormat
+    from spikemesh.run.folder import RunFolder
     from spikemesh.run.merged_weights import MergedWeights
 
 Tensors = Mapping[str, npt.NDArray[Any]]
@@ -75,19 +76,42 @@ def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeig
 
 def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None]:
     """Read a model as `read_model` does. For a run, also return its `MergedWeights`, which list the updates."""
-    from spikemesh.lm.model import read_model_file
+    from spikemesh.lm.model import ModelWeights, read_model_file
 
+    folder = find_source_run(source)
+    if folder is None:
+        return read_model_file(find_model(source)), None
+    from spikemesh.run.merged_weights import read_merged_weights  # This is slow to import.
+
+    config = read_model_config(folder.read_genesis())
+    merged = read_merged_weights(source)
+    return ModelWeights.from_flat(config, merged.theta), merged
+
+
+def find_source_run(source: Path) -> RunFolder | None:
+    """Return the run that a model comes from, or None for a model file. This is quick, because it reads no weights.
+
+    A command calls this before it checks its output, so that a mistyped `source` is the first thing that it reports.
+
+    Raises:
+        TicketError: If `source` is none of the things that `read_model` accepts.
+        ModelMismatch: If `source` is the folder of another kind of model.
+    """
     source = find_model(source)
-    if source.suffix == ".zip" and _is_restore_point(source):
-        return _read_run_model(source)
-    if not source.exists():
+    is_point = source.suffix == ".zip" and _is_restore_point(source)
+    if not is_point and not source.exists():
         raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
-    if is_run_folder(source) and (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
+    if not is_point and not is_run_folder(source):
+        return None
+    if (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
         raise ModelMismatch(
             f"this needs one of spikemesh's own spiking models, but {source} looks like a Hugging Face model. Load it "
             "with transformers."
         )
-    return _read_run_model(source) if is_run_folder(source) else (read_model_file(source), None)
+    from spikemesh.run.folder import RunFolder  # These are slow to import.
+    from spikemesh.run.restore.points import get_run_folder
+
+    return RunFolder.open_existing(get_run_folder(source))
 
 
 def _is_restore_point(source: Path) -> bool:
@@ -95,17 +119,6 @@ def _is_restore_point(source: Path) -> bool:
 
     refuse_stray_point(source)
     return is_restore_point(source)
-
-
-def _read_run_model(source: Path) -> tuple[ModelWeights, MergedWeights]:
-    from spikemesh.lm.model import ModelWeights
-    from spikemesh.run.folder import RunFolder  # These are slow to import.
-    from spikemesh.run.merged_weights import read_merged_weights
-    from spikemesh.run.restore.points import get_run_folder
-
-    config = read_model_config(RunFolder.open_existing(get_run_folder(source)).read_genesis())
-    merged = read_merged_weights(source)
-    return ModelWeights.from_flat(config, merged.theta), merged
 
 
 def load_model_file(path: Path) -> SpikingLM:

@@ -53,6 +53,32 @@ def test_running_statistics_are_averaged(folder: Path, options: dict[str, Any], 
     assert not verify(merge([x, y], out=folder / "out", **options).out or "", [x, y], base=options["base"]).differences
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("bn/moving_variance:0", 0.35),
+        ("layer-1/moving_variance/.ATTRIBUTES/VARIABLE_VALUE", 0.35),
+        ("batch_stats.BatchNorm_0.var", 0.35),
+        ("batch_stats/BatchNorm_0/mean", 0.35),
+        ("bn._variance", 0.35),
+        ("encoder.log_var", -0.3),
+        ("layers/batch_normalization/vars/3", -0.3),
+    ],
+)
+def test_no_variance_turns_negative_without_a_warning(name: str, expected: float) -> None:
+    base, x, y = ({name: floats(value)} for value in (1, 0.4, 0.3))
+    report = merge([x, y], base=base, method="task-arithmetic", out=None)
+    assert report.tensors is not None and report.tensors[name].item() == pytest.approx(expected)
+    assert any(name in warning for warning in report.warnings) == (expected < 0)
+
+
+def test_tensor_with_a_negative_input_in_any_tile_is_no_variance() -> None:
+    base, x, y = ({"w": floats(value, 1 << 21)} for value in (1, 0.4, 0.3))
+    assert merge([x, y], base=base, method="sum", out=None).warnings
+    base["w"][-1] = -1
+    assert not merge([x, y], base=base, method="sum", out=None).warnings
+
+
 def test_frozen_statistics_do_not_dilute_a_sum_and_weights_still_add_up() -> None:
     base, frozen, tuned = ({"running_var": floats(v), "weight": floats(w)} for v, w in ((1, 1), (1, 2), (0.25, 3)))
     merged = merge([frozen, tuned], base=base, method="sum", out=None).tensors
@@ -64,6 +90,20 @@ def test_statistic_that_only_a_subtracted_input_has_comes_from_the_base() -> Non
     subtracted = {"running_var": floats(3), "weight": floats(2)}
     merged = merge([subtracted, {"weight": floats(5)}], base=base, method="sum", weights=[-1, 1], out=None).tensors
     np.testing.assert_equal(merged, {"running_var": [1], "weight": [4]})
+
+
+# ---- the config ------------------------------------------------------------------------------------------------------
+
+
+def test_config_is_not_omitted_without_a_warning(folder: Path) -> None:
+    models = [write_model(folder / str(value), {"w": floats(value)}) for value in (1, 2)]
+    files = [model / "model.safetensors" for model in models]
+    report = merge(files, out=folder / "out")
+    assert not (folder / "out" / "config.json").exists()
+    assert len(report.warnings) == 1 and preview(files).warnings == report.warnings
+    assert not preview(models).warnings
+    assert not preview(files, aux_from=models[0]).warnings
+    assert not preview(files, out="merged.safetensors").warnings
 
 
 # ---- labels ----------------------------------------------------------------------------------------------------------

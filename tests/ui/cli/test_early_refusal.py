@@ -28,7 +28,7 @@ TICKET = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0
 REAL_WORK = (
     "spikemesh.lm.data.discovery._list_readers",
     "spikemesh.lm.data.corpus._iter_stdlib_documents",
-    "spikemesh.lm.loading._read_run_model",
+    "spikemesh.lm.model.ModelWeights.from_flat",
     "spikemesh.ui.dashboard.report._sample_current_model",
     "spikemesh.diloco.attached.node.describe_model",
     "spikemesh.run.admin.commands._send",

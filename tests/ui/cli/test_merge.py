@@ -154,6 +154,13 @@ def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
     assert not list(files.glob("out*"))
 
 
+@pytest.mark.parametrize(("weight", "code"), [("1", 0), ("1.0", 0), ("2/2", 0), ("0.5", 2)])
+def test_weight_of_a_single_input_is_compared_as_a_number(run: Run, tmp_path: Path, weight: str, code: int) -> None:
+    base = write_safetensors(tmp_path / "base.safetensors", {"w": f32(0)})
+    tuned = write_safetensors(tmp_path / "tuned.safetensors", {"w": f32(1)})
+    assert run("merge", tuned, "--base", base, "--weight", weight, "-o", tmp_path / "out")[0] == code
+
+
 def test_adapter_is_refused(run: Run, files: Path) -> None:
     (files / "adapter").mkdir()
     (files / "adapter" / "adapter_config.json").write_text("{}")

@@ -14,7 +14,7 @@ from tests.ui.cli.conftest import Run
     [
         (("-o", "x.pdf"), 2, "expected a file name that ends in .svg or .png, got x.pdf"),
         (("-o", "there.svg"), 11, "there.svg already exists"),
-        ((), 3, "there is no model file or run folder at gone"),
+        (("gone",), 3, "there is no model file or run folder at gone"),
     ],
 )
 def test_invalid_arguments_are_rejected(
@@ -22,6 +22,6 @@ def test_invalid_arguments_are_rejected(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there.svg").touch()
-    actual_code, _, err = run("generate", "--watch", "gone", *options)
+    actual_code, _, err = run("generate", "--watch", *options)
     assert actual_code == code and reason in err
     assert [path.name for path in tmp_path.iterdir()] == ["there.svg"]

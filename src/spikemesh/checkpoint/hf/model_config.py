@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
 from spikemesh.checkpoint.io.filenames import STANDARD_STEM, parse_stem
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
+from spikemesh.utils.files.text import to_utf8
 
 NAME = "config.json"
 MAX_BYTES = 4 << 20
@@ -38,11 +39,11 @@ class ConfigChange:
 
 
 def read_config(files: Mapping[str, AuxFile]) -> bytes | None:
-    """Return the contents of `config.json`, or None if it is missing, too large or not a JSON object."""
+    """Return the contents of `config.json` in UTF-8, or None if it is missing, too large or not a JSON object."""
     file = files.get(NAME)
     if file is None or file.size_bytes > MAX_BYTES:
         return None
-    text = file.read()
+    text = to_utf8(file.read())
     try:
         return text if isinstance(json.loads(text), dict) else None
     except (ValueError, RecursionError):

@@ -16,6 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.checkpoint.io.source import Checkpoint
+from spikemesh.utils.files.text import to_utf8
 
 TOKENIZER_JSON = "tokenizer.json"
 VOCAB_JSON = "vocab.json"
@@ -124,5 +125,5 @@ def _read_file(path: Path) -> bytes:
     """Return the contents of a file, or nothing if it is missing, unreadable or too large for a tokenizer."""
     with suppress(OSError):
         if path.is_file() and path.stat().st_size <= MAX_BYTES:
-            return path.read_bytes()
+            return to_utf8(path.read_bytes())
     return b""

@@ -30,6 +30,7 @@ from spikemesh.checkpoint.io.torch_file import open_legacy_torch, open_torch
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import is_repo_id, resolve_model_path
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.text import to_utf8
 from spikemesh.utils.units import quote_path
 
 MAX_INDEX_BYTES = 64 << 20
@@ -84,20 +85,25 @@ def open_checkpoint(path: Path) -> Checkpoint:
         CheckpointError: If there is no checkpoint at `path`.
         InvalidData: If a file is corrupt, unsafe to load or in an unsupported format.
     """
+    path = find_checkpoint(path)
+    if path.is_dir():
+        return _open_folder(path)
+    if is_index(path.name):
+        return _open_shards(path)
+    return _open_file(path)
+
+
+def find_checkpoint(path: Path) -> Path:
+    """Return the file or the folder that `open_checkpoint` would open. Raise `CheckpointError` if there is none."""
     path = resolve_model_path(path)
     with os_errors("opening", path):
-        is_folder = path.is_dir()
         exists = path.exists()
-    if is_folder:
-        return _open_folder(path)
     if not exists:
         download = f" If it is a Hugging Face Hub model, run: pip install huggingface_hub && hf download {path}"
         may_be_on_hub = is_repo_id(path) and not path.parent.exists()
         hint = download if may_be_on_hub else ""
         raise CheckpointError(f"{path} does not exist. Expected a checkpoint file or a folder that contains one.{hint}")
-    if is_index(path.name):
-        return _open_shards(path)
-    return _open_file(path)
+    return path
 
 
 def describe_single_shards(checkpoints: Iterable[Checkpoint]) -> tuple[str, ...]:
@@ -180,7 +186,7 @@ def _open_shards(index_path: Path) -> Checkpoint:
     if stamp.size > MAX_INDEX_BYTES:
         raise InvalidData(f"{index_path}: expected an index of at most {MAX_INDEX_BYTES >> 20} MB.")
     with os_errors("reading", index_path):
-        text = index_path.read_bytes()
+        text = to_utf8(index_path.read_bytes())
     try:
         weight_map = msgspec.json.decode(text, type=ShardIndex).weight_map
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
+from spikemesh.checkpoint.hf.model_config import NAME as CONFIG_NAME
 from spikemesh.checkpoint.hf.model_config import read_config
 from spikemesh.checkpoint.hf.tensor_names import TensorTable
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
@@ -43,6 +44,20 @@ def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path |
         _require_matching_labels(prepared, chosen)
         _require_matching_tokenizer(prepared.plan, chosen)
     return chosen
+
+
+def describe_omitted_config(prepared: PreparedMerge, out: Path, chosen: AuxFolder | None) -> tuple[str, ...]:
+    """Return a warning if the folder `out` gets no config, although one lies next to an input that is a file."""
+    if is_single_file(out) or (chosen is not None and chosen.files):
+        return ()
+    for checkpoint in prepared.files.values():
+        folder = checkpoint.path.parent
+        if checkpoint.files and checkpoint.path.is_file() and (folder / CONFIG_NAME).is_file():
+            return (
+                f"the output has no {CONFIG_NAME} and no tokenizer, because {checkpoint.path} was passed as a file. To "
+                f"copy them, pass its folder instead, or name that folder (--aux-from {quote_path(folder)}).",
+            )
+    return ()
 
 
 def _scan_named_folder(aux_from: str | Path) -> AuxFolder:

@@ -40,8 +40,19 @@ from spikemesh.kernels.merge.methods import METHODS
 MASK_SUFFIXES = ("", "_mask", ".mask")
 """What a mask file may append to a tensor's name. `torch.nn.utils.prune` writes `weight_mask`."""
 MAX_LISTED = 5
-STATISTICS = re.compile(r"(.*[._])?((running|moving)_(mean|var|variance|std)|exp_avg_sq|square_avg)", re.DOTALL)
-"""Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop."""
+STATISTICS = re.compile(
+    r"""
+    (   (.*[./_])? ( (running|moving)_(mean|var|variance|std) | exp_avg_sq | square_avg )  # PyTorch, Keras, MXNet
+    |   (.*[./])? _? (mean|var|variance)  # Flax, Paddle. The `log_var` of a VAE, which is trained, must not match.
+    )
+    ( :\d+ | [./]value | /\.ATTRIBUTES/VARIABLE_VALUE )?  # What TensorFlow and Flax append to any name.
+    """,
+    re.DOTALL | re.VERBOSE,
+)
+"""Names of running statistics: those of normalization layers, and the second moments of Adam and RMSprop.
+
+No list of names is complete, so the engine also watches the values (`Engine.turned_negative`).
+"""
 
 
 class IntegerRule(Enum):

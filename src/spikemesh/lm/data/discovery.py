@@ -25,7 +25,7 @@ from typing import TypeAlias, TypeVar
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data import hub, layout
 from spikemesh.lm.data.documents import FileSlice, Source
-from spikemesh.lm.data.encoding import SAMPLE_BYTES, NotText, check_text, find_bom_encoding, iter_utf8_blocks
+from spikemesh.lm.data.encoding import SAMPLE_BYTES, NotText, check_text, iter_utf8_blocks
 from spikemesh.lm.data.extraction import ScratchFile, iter_blocks, open_compressed
 from spikemesh.lm.data.tables import (
     COLUMNAR_MAGICS,
@@ -35,6 +35,7 @@ from spikemesh.lm.data.tables import (
     read_column,
 )
 from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset
+from spikemesh.utils.files.text import find_bom_encoding
 from spikemesh.utils.progress import SILENT, Progress
 
 T = TypeVar("T")

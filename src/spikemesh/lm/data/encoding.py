@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from spikemesh.errors import DataError
+from spikemesh.utils.files.text import find_bom_encoding
 
 SAMPLE_BYTES = 16 << 10
 MAX_CONTROL_FRACTION = 0.02
@@ -20,14 +21,6 @@ MAX_INVALID_FRACTION = 0.002
 CONTROL_BYTES = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))
 CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
 
-ENCODINGS_BY_BOM = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # It starts with the UTF-16 mark, so it must come first.
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-
 PRIVATE_KEY_MARKERS = (b" PRIVATE KEY-----\n", b" PRIVATE KEY-----\r\n")
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 REASON_BINARY = "binary data, not text; convert or extract it first"
@@ -35,10 +28,6 @@ REASON_BINARY = "binary data, not text; convert or extract it first"
 
 class NotText(DataError):
     """A file is not meant as training text, unlike one that has the wrong encoding or column."""
-
-
-def find_bom_encoding(head: bytes) -> str | None:
-    return next((encoding for bom, encoding in ENCODINGS_BY_BOM.items() if head.startswith(bom)), None)
 
 
 def iter_utf8_blocks(blocks: Iterator[bytes]) -> Iterator[bytes]:

@@ -20,7 +20,7 @@ from spikemesh.lm.evaluation import Evaluation, evaluate_weights
 from spikemesh.lm.export.card import Measurement, render_card
 from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE
-from spikemesh.lm.loading import read_model_and_run
+from spikemesh.lm.loading import find_source_run, read_model_and_run
 from spikemesh.lm.model import ModelConfig, ModelWeights, Role
 from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.swarm.codec import iter_tensor_file_parts
@@ -94,9 +94,10 @@ def export_hf(
     """
     path = Path(source) if isinstance(source, str | Path) else source.path
     out = Path(out)
+    find_source_run(path)
+    check_dataset_exists(data)
     _check_destination(out, force=force)
     check_writable(out)
-    check_dataset_exists(data)
     progress.begin(f"reading {path.name}", 0)
     weights, run = read_model_and_run(path)
     weights = weights.quantize("float")

@@ -21,6 +21,7 @@ import msgspec
 
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.text import to_utf8
 
 if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterConfig
@@ -174,7 +175,7 @@ def _read_toml(preset: str | Path) -> str:
         return _FILES[str(preset)].read_text(encoding="utf-8")
     with os_errors("reading", Path(preset)):
         if Path(preset).is_file():
-            return Path(preset).read_text(encoding="utf-8", errors="replace")
+            return to_utf8(Path(preset).read_bytes()).decode(errors="replace")
     raise ValueError(
         f"unknown preset {str(preset)!r}. "
         f"Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output of "

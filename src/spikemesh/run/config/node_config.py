@@ -35,6 +35,7 @@ from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import is_hub_dataset
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.text import to_utf8
 
 VERSION = 1
 FILE_NAME = "config.toml"
@@ -230,7 +231,7 @@ def read_node_config(folder: Path) -> NodeConfig:
     with os_errors("reading", path):
         if not path.exists():
             return NodeConfig()
-        data = path.read_bytes()
+        data = to_utf8(path.read_bytes())
     try:
         options = tomllib.loads(data.decode(errors="replace"))
         version = options.pop("version", VERSION)

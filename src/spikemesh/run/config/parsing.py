@@ -75,7 +75,8 @@ def check_separate_folders(folder: Path, dataset_path: Path) -> None:
 
 def check_ticket_prefix(run: str | Path) -> str | Path:
     """Raise `TicketError` unless `run` starts like a ticket. Any other text is probably a mistyped folder name."""
-    if not "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower().startswith("spikemesh"):
+    start = "".join(str(run)[:MAX_QUOTED_CHARS].split()).lower()
+    if not start.removeprefix("\ufeff").startswith("spikemesh"):  # `decode_ticket` ignores a byte order mark too.
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
             "ticket either. A ticket is one long word that starts with spikemesh.",

@@ -114,12 +114,12 @@ def encode_ticket(
 
 
 def decode_ticket(text: str) -> Ticket:
-    """Decode a ticket, ignoring whitespace and letter case.
+    """Decode a ticket, ignoring whitespace, letter case, and the byte order mark of a file that held it.
 
     Raises:
         TicketError: If the ticket is mistyped, incomplete or from an incompatible version.
     """
-    compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower()
+    compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower().removeprefix("\ufeff")
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",

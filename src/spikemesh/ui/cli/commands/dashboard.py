@@ -55,6 +55,7 @@ def dashboard(
     from spikemesh.ui.dashboard import write_report
 
     refuse_options(context, ["bind"], "cannot be combined with --report")
+    RunFolder.open_existing(folder)
     if report.suffix.lower() not in (".html", ".htm"):
         raise typer.BadParameter(
             f"expected a name that ends in .html, got {escape_name(report)}", param_hint="--report"

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from spikemesh.lm.loading import ARCHITECTURE, read_model_and_run
-from spikemesh.run.restore.points import get_run_folder
+from spikemesh.lm.loading import ARCHITECTURE, find_source_run, read_model_and_run
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
@@ -72,17 +71,14 @@ def export(
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
     if data is not None and file_format != "hf":
         raise typer.BadParameter("applies only to --format hf", param_hint="--data")
-    if (get_run_folder(source) / "genesis.msgpack").exists():
-        from spikemesh.run.folder import RunFolder
-
-        folder = RunFolder.open_existing(get_run_folder(source))
-        if folder.read_genesis().architecture != ARCHITECTURE:
-            if file_format != "safetensors" or quantize is not Quantization.NONE:
-                raise typer.BadParameter(
-                    f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
-                    "Omit --format and --quantize"
-                )
-            return _export_attached(folder, source, out, force=force)
+    folder = find_source_run(source)
+    if folder is not None and folder.read_genesis().architecture != ARCHITECTURE:
+        if file_format != "safetensors" or quantize is not Quantization.NONE:
+            raise typer.BadParameter(
+                f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
+                "Omit --format and --quantize"
+            )
+        return _export_attached(folder, source, out, force=force)
     if file_format == "hf":
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)

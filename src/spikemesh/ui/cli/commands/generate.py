@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import io
 import shutil
 import sys
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE, encode_prompt
-from spikemesh.lm.loading import read_model
+from spikemesh.lm.loading import find_source_run, read_model
 from spikemesh.lm.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -26,6 +27,7 @@ from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.text import to_utf8
 
 if TYPE_CHECKING:
     from spikemesh.lm.inference.watch import SpikeTrace
@@ -43,10 +45,10 @@ def _check_stop_strings(stop: list[str] | None) -> list[str] | None:
     return stop
 
 
-def _check_image_suffix(out: Path | None) -> Path | None:
-    if out is not None and out.suffix not in IMAGE_SUFFIXES:
-        raise typer.BadParameter(f"expected a file name that ends in {' or '.join(IMAGE_SUFFIXES)}, got {out.name}")
-    return out
+def _check_image_suffix(out: Path) -> None:
+    if out.suffix not in IMAGE_SUFFIXES:
+        message = f"expected a file name that ends in {' or '.join(IMAGE_SUFFIXES)}, got {out.name}"
+        raise typer.BadParameter(message, param_hint="--out")
 
 
 def generate(
@@ -96,7 +98,7 @@ def generate(
     watch: Annotated[bool, _watch_option("--watch", help="Show the spikes that each byte causes.")] = False,
     out: Annotated[
         Path | None,
-        _watch_option("--out", "-o", callback=_check_image_suffix, help="Save an .svg or .png instead of printing."),
+        _watch_option("--out", "-o", help="Save an .svg or .png instead of printing."),
     ] = None,
     force: Annotated[bool, _watch_option("--force", help="Overwrite the image if it exists.")] = False,
 ) -> None:
@@ -120,6 +122,8 @@ def generate(
         if out is None:
             refuse_options(context, ["force"], "applies only with --out/-o")
         else:
+            find_source_run(source)
+            _check_image_suffix(out)
             require_new_file(out, force=force)
             require_extras("plot", what="saving an image")
         num_bytes = DEFAULT_WATCH_LENGTH if length is None else length
@@ -199,7 +203,9 @@ def _read_lines(path: Path) -> Iterator[bytes]:
     """Yield lines as they arrive, so that a caller can wait for one completion before sending the next prompt."""
     with os_errors("reading", path), contextlib.ExitStack() as stack:
         file = sys.stdin.buffer if path == Path("-") else stack.enter_context(path.open("rb"))
-        for line in file:
+        # Only a regular file can be read whole, which converting it from an editor's encoding needs.
+        lines = io.BytesIO(to_utf8(file.read())) if path.is_file() else file
+        for line in lines:
             yield line.removesuffix(b"\n").removesuffix(b"\r")
 
 

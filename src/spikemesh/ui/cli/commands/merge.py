@@ -215,10 +215,12 @@ def merge(
         "keep_unmatched": keep_unmatched,
     }
     from spikemesh.checkpoint import check_destination
+    from spikemesh.checkpoint.plan.weights import to_fraction
     from spikemesh.lm import merging
 
-    check_destination(out, force=force or dry_run)
-    is_scaled = len(inputs) == 1 and base is not None and any(text.strip() != "1" for text in weight or ())
+    with usage_errors("--weight"):
+        has_weight = any(to_fraction(text, signed=True) != 1 for text in weight or ())
+    is_scaled = len(inputs) == 1 and base is not None and has_weight
     if is_scaled and method not in ("sum", "task-arithmetic"):
         raise typer.BadParameter(
             "weights are relative for this method, so weighting a single input has no effect. To scale the input's "
@@ -228,6 +230,7 @@ def merge(
     if dry_run:
         with show_progress(hidden=as_json) as progress, usage_errors():
             plan = merging.preview(inputs, progress=progress, **arguments)
+        check_destination(out, force=True)
         print_dry_run(plan, as_json=as_json)
     else:
         with show_progress(hidden=as_json) as progress, usage_errors():
