@@ -26,6 +26,17 @@
 #include <stdlib.h>
 #include <string.h>
 
+// Each of these would compile, and then refuse a good file or compute wrong results.
+#if defined(__BYTE_ORDER__) && __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+#error "spikemesh needs a little-endian CPU, because it reads the numbers of a model file in place"
+#endif
+#if defined(__SIZEOF_INT__) && (__SIZEOF_INT__ < 4 || __SIZEOF_SIZE_T__ < 4)
+#error "spikemesh needs a CPU of 32 or 64 bits"
+#endif
+#if defined(__FINITE_MATH_ONLY__) && __FINITE_MATH_ONLY__
+#error "spikemesh must handle NaN, so compile this file without -ffast-math, -Ofast and -ffinite-math-only"
+#endif
+
 // Define these as the names of your own functions to take memory from elsewhere, such as a board's external RAM.
 #if defined(SM_CALLOC) || defined(SM_FREE)
 void *SM_CALLOC(size_t count, size_t size);

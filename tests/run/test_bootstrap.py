@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.errors import PeerUnreachable
+from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.config.node_config import NodeConfig
@@ -122,6 +122,18 @@ def test_interrupted_download_resumes_from_another_peer(tmp_path: Path) -> None:
             await other.transport.close()
 
     asyncio.run(scenario())
+
+
+def test_node_that_refuses_the_run_has_not_introduced_itself(tmp_path: Path) -> None:
+    """A peer keeps dialing each node that has greeted it, and passes its address on."""
+    peer = PeerAddress(id=make_identity(1).id, addresses=("127.0.0.1:1",))
+    transport = mock.AsyncMock(address=PeerAddress(id=make_identity(2).id, addresses=("127.0.0.1:2",)))
+    transport.request.return_value = encode_message(GenesisReply(data=encode_genesis(GENESIS)))
+    contact = Contact(compute_run_id(GENESIS), (peer,), INVITE)
+    refuse = mock.Mock(side_effect=DataError("there is no dataset"))
+    with pytest.raises(DataError):
+        asyncio.run(load_or_fetch_genesis(RunFolder(tmp_path), transport, [], contact, refuse))
+    assert [type(decode_message(call.args[1])) for call in transport.request.call_args_list] == [GetGenesis]
 
 
 def test_failures_of_several_sources_make_one_message_with_each_remedy_once() -> None:

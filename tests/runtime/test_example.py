@@ -99,3 +99,17 @@ def test_another_allocator_needs_only_the_options_in_the_guide(
     run(["cc", "-std=c11", *WARNINGS, *options, *sources, "-lm", "-o", tmp_path / "main"])
     arguments = [models["groups.int8"], "Once"]
     assert len(options) == 2 and run([tmp_path / "main", *arguments]) == run([program, *arguments])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "-U__BYTE_ORDER__ -D__BYTE_ORDER__=__ORDER_BIG_ENDIAN__",
+        "-U__SIZEOF_INT__ -D__SIZEOF_INT__=2",
+        "-ffast-math",
+    ],
+)
+def test_unsupported_target_does_not_compile(options: str) -> None:
+    require_commands("cc")
+    with pytest.raises(RuntimeError, match=r"spikemesh (needs|must)"):
+        run(["cc", "-std=c11", "-fsyntax-only", *options.split(), RUNTIME / "spikemesh.c"])

@@ -94,9 +94,8 @@ def _make_hello(transport: Transport, contact: Contact) -> Hello:
 
 
 async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, contact: Contact) -> Genesis:
+    """Download the genesis without a `Hello`. This node may still refuse the run, but the peer would remember it."""
     try:
-        if contact.invite is not None:
-            await call_peer(transport, peer, _make_hello(transport, contact), Welcome)
         return await fetch_genesis(transport, peer, contact.run_id)
     except PeerRefused:
         raise

@@ -34,7 +34,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
 
@@ -242,13 +242,13 @@ class RunFolder:
         stored = [_StoredPeer(peer.id.hex(), peer.addresses, peer.relay_url, proofs.get(peer.id)) for peer in peers]
         write_with_backup(self.path / PEERS, msgspec.json.encode(stored))
 
-    def read_config(self) -> NodeConfig:
-        """Return the node's saved options. Raise `StoreError` if `config.toml` is invalid or has been lost."""
+    def read_config(self, is_needed: Callable[[str], bool] = lambda name: True) -> NodeConfig:
+        """Return the saved options, as `read_node_config` does. Raise `StoreError` if they are invalid or lost."""
         path = self.path / CONFIG
         # Falling back on the defaults could lower a disk budget, and so delete data, or turn on the public relays.
         if self.read_node_id() is not None and not path.exists():
             raise StoreError(f"{path} is missing.", hint="Put it back, or create it empty to use the default options.")
-        return read_node_config(self.path)
+        return read_node_config(self.path, is_needed)
 
     def write_config(self, config: NodeConfig) -> None:
         write_node_config(self.path, config)

@@ -91,7 +91,7 @@ def prepare_join(
         run: A ticket, or the folder of a run that was created or joined before.
         folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
-            name relays, which override the saved ones but not those in `options`.
+            name relays, which apply only if neither `options` nor the folder names any.
         prepare_training: Called with the node's folder and options, unless these say that the node does not train.
         model: The functions through which the node judges updates and samples the model.
 

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from spikemesh.errors import ModerationError, SpikemeshError, StoreCorrupt, TicketError
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.swarm.codec import PeerInfo, decode_ticket, encode_ticket, is_portable_url
+from spikemesh.swarm.codec import PeerInfo, Ticket, decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
@@ -117,10 +118,14 @@ def _get_retired_path(folder: RunFolder, node_id: bytes) -> Path:
 
 def make_ticket(folder: RunFolder, peers: Sequence[PeerInfo], invite: Identity | None) -> str:
     """Encode a ticket. It includes only the buckets whose URLs also work on other machines."""
-    config = folder.read_config()
+    config = _read_ticket_options(folder)
     buckets = tuple(filter(is_portable_url, config.bucket))
     secret = None if invite is None else invite.secret
     return encode_ticket(folder.read_run_id(), peers, buckets, secret, config.relay)
+
+
+def _read_ticket_options(folder: RunFolder) -> NodeConfig:
+    return folder.read_config(lambda name: name in ("bucket", "relay"))
 
 
 def write_ticket(folder: RunFolder, address: PeerAddress) -> None:
@@ -162,8 +167,11 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     # A named invite may be used much later, so its ticket also lists other members, in case this one is offline.
     others = _list_saved_members(folder)[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
     if folder.is_running and folder.ticket_path.is_file():
-        return make_ticket(folder, [*_read_own_addresses(folder), *others], key)
-    if others or folder.read_config().bucket:
+        # The node has saved the buckets and relays that it uses, which `config.toml` may no longer have.
+        saved = _read_saved_ticket(folder)
+        secret = None if key is None else key.secret
+        return encode_ticket(saved.run_id, [*saved.peers, *others], saved.buckets, secret, saved.relays)
+    if others or _read_ticket_options(folder).bucket:
         node_id = folder.read_node_id() or Identity.load_or_create(folder.path).id
         return make_ticket(folder, others or [PeerInfo(id=node_id)], key)
     raise TicketError(
@@ -178,9 +186,9 @@ def _list_saved_members(folder: RunFolder) -> list[PeerInfo]:
     return [to_peer_info(peer) for peer in folder.read_peers() if roster.is_member(peer.id, proofs.get(peer.id))]
 
 
-def _read_own_addresses(folder: RunFolder) -> Sequence[PeerInfo]:
+def _read_saved_ticket(folder: RunFolder) -> Ticket:
     try:
-        return decode_ticket(folder.ticket_path.read_text(errors="replace")).peers
+        return decode_ticket(folder.ticket_path.read_text(errors="replace"))
     except TicketError as error:
         raise StoreCorrupt(f"{folder.ticket_path} is damaged. Restart the node, which writes it again.") from error
 

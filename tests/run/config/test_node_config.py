@@ -27,6 +27,7 @@ from spikemesh.run.config.node_config import (
 from spikemesh.run.damage import restore_files
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
+from spikemesh.utils.files.lock import folder_lock
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
@@ -139,6 +140,32 @@ def test_config_command_shows_and_resets_options(
         code, _, err = run("config", tmp_path, "--unset", name)
         assert code == 2 and reason in err
     assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
+
+
+@pytest.mark.parametrize("line", ["keep-gb = -1", "keep-gb = lots", "typo = 1", 'bucket = [\n  "nosuch://a",\n]'])
+def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path)
+    invalid = f'name = "Ada"\n{line}\nrelay = "none"\n'
+    (tmp_path / "config.toml").write_text(invalid)
+    assert run("config", tmp_path, "--unset", "name")[0] != 0
+    assert (tmp_path / "config.toml").read_text() == invalid
+    assert run("config", tmp_path, "--unset", line.split()[0])[0] == 0
+    assert folder.read_config() == NodeConfig(name="Ada", relay="none")
+
+
+def test_invalid_option_does_not_block_the_ticket(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path / "node")
+    folder.write_config(NodeConfig(bucket=(str(tmp_path / "bucket"),), relay="none"))
+    path = folder.path / "config.toml"
+    expected = run("ticket", folder.path)
+    path.write_text(path.read_text() + "keep-gb = lots\n")
+    assert run("ticket", folder.path) == expected and expected[0] == 0
+
+    # A running node has saved all that a ticket needs.
+    folder.ticket_path.write_text(expected[1])
+    path.write_text("not TOML at all")
+    with folder_lock(folder.path):
+        assert run("ticket", folder.path) == expected
 
 
 @pytest.mark.long

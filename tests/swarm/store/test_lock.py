@@ -12,7 +12,7 @@ import pytest
 
 from spikemesh.errors import StoreError
 from spikemesh.swarm.store import Store
-from spikemesh.utils.files.lock import parse_unsafe_filesystem
+from spikemesh.utils.files.lock import is_locked, is_unused, parse_unsafe_filesystem
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -39,3 +39,5 @@ def test_file_system_without_locks_is_refused(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(fcntl, "flock", no_locks)
     with pytest.raises(StoreError, match="does not support locks"):
         Store.open(tmp_path)
+    assert (tmp_path / "lock").exists() and not is_locked(tmp_path)
+    assert not is_unused(tmp_path / "lock"), "without locks, nothing is known to be abandoned"

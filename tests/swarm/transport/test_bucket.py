@@ -145,6 +145,13 @@ def test_url_with_credentials_or_chaining_is_rejected(url: str) -> None:
         Bucket(url)
 
 
+@pytest.mark.parametrize("url", ["memory://x", "file://relative", "local://relative"])
+def test_bucket_that_the_next_start_would_not_find_is_rejected(url: str, tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=url):
+        Bucket(url)
+    Bucket(tmp_path.as_uri()).put("x", b"1")
+
+
 def test_unknown_scheme_is_reported() -> None:
     with pytest.raises((TransportError, ValueError), match="nosuch"):
         Bucket("nosuch://a/b")

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from iroh.iroh_ffi import EndpointBuilder, RelayMode
@@ -251,6 +252,34 @@ def test_nat_detection() -> None:
     assert "no address that another machine" in network.check_nat(["127.0.0.1", "[::1]"]).message
 
 
+@pytest.mark.parametrize(
+    ("config", "code", "relays"),
+    [
+        ('relay = "none"', 0, ["none"]),
+        ('keep-gb = lots\nrelay = "none"', 7, ["none"]),
+        ("relay = none", 7, []),
+        ('relays = "none"', 7, []),
+    ],
+)
+def test_options_are_checked_and_relays_stay_off(
+    doctor: Callable[..., Report],
+    node: RunFolder,
+    monkeypatch: pytest.MonkeyPatch,
+    config: str,
+    code: int,
+    relays: list[str],
+) -> None:
+    check_network = AsyncMock(return_value=[])
+    monkeypatch.setattr(network, "check_network", check_network)
+    (node.path / "config.toml").write_text(config)
+    for arguments in ([node.path], ["--folder", node.path]):
+        check_network.reset_mock()
+        actual_code, findings = doctor(*arguments)
+        errors = [name for name, finding in findings.items() if finding["state"] == "error"]
+        assert actual_code == code and errors == (["options"] if code else []) and "disk" in findings
+        assert [call.args[1].relay for call in check_network.call_args_list] == relays
+
+
 def make_ticket(run_id: bytes, *addresses: str) -> str:
     return encode_ticket(run_id, [PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=addresses)])
 
@@ -261,7 +290,7 @@ def test_unreachable_peers(doctor: Callable[..., Report], node: RunFolder, tmp_p
     code, findings = doctor(make_ticket(node.read_run_id(), "127.0.0.1:9"), *new)
     assert code == 4 and findings["peers"]["state"] == "error" and "fresh ticket" in findings["peers"]["hint"]
     (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
-    assert "only on loopback" in peer["message"]
+    assert "not running" in peer["message"] and "loopback" in peer["message"], "silence does not tell these apart"
     (peer,) = (
         f
         for n, f in doctor(make_ticket(node.read_run_id(), "10.255.255.1:9"), *new)[1].items()

@@ -71,6 +71,7 @@ COMMANDS = {
     "join run --dashboard-bind 0.0.0.0:8470": "needs a token",
     "join run --tensorboard text.txt/logs": "Invalid path",
     "join TICKET --folder text.txt/node": "Invalid path",
+    "init new --bucket memory://x": "memory://x",
     "init new --preset huge": "unknown preset",
     "init new --eval-data text.txt --set train.batch_size=999999999": "batch_size = 999999999",
     "init new --rounds 999999999999": "num_rounds = 999999999999",

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
@@ -52,7 +52,7 @@ def get_relays(volunteer: ControlledVolunteer) -> str:
 
 @pytest.mark.long
 def test_most_recent_relay_is_saved(run: Callable[..., tuple[int, str, str]], tmp_path: Path) -> None:
-    """The option overrides the ticket's relays, and these override the saved ones."""
+    """The option overrides the saved relays, and these override the ticket's."""
     bind = ["--bind", "127.0.0.1:0"]
     both = f"{DEAD_RELAY},{OTHER_RELAY}"
     first = ControlledVolunteer(tmp_path / "first", [*bind, "--relay", DEAD_RELAY, "--relay", OTHER_RELAY])
@@ -72,10 +72,14 @@ def test_most_recent_relay_is_saved(run: Callable[..., tuple[int, str, str]], tm
         assert get_relays(follower) == both
     assert "ticket's relays" in other.log_path.read_text()
     assert "ticket's relays" not in follower.log_path.read_text()
-    saved = other.folder.read_config()
-    assert saved.relay == "none"
-    assert saved.with_ticket(decode_ticket(ticket)).relay == both
-    assert saved.with_ticket(replace(decode_ticket(ticket), relays="")).relay == "none"
+    assert other.folder.read_config().relay == "none"
+
+
+@pytest.mark.parametrize("offered", ["", "public", "none", OTHER_RELAY])
+@pytest.mark.parametrize("saved", ["", "none", DEAD_RELAY])
+def test_ticket_never_replaces_saved_relays(saved: str, offered: str) -> None:
+    ticket = Ticket(bytes(32), peers=(), relays=offered)
+    assert NodeConfig(relay=saved).with_ticket(ticket).relay == (saved or offered)
 
 
 def test_init_saves_relay(run: Callable[..., tuple[int, str, str]], tmp_path: Path) -> None:

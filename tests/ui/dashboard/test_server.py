@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import select
 import shutil
+import socket
 import urllib.error
 import urllib.request
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +22,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter, read_metrics_log
 from spikemesh.run.monitor.statistics import write_statistics
 from spikemesh.ui.dashboard import serve_dashboard
+from spikemesh.ui.dashboard.server import MAX_CONNECTIONS
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import nats_to_bits
 from tests.hang import HANG_S
@@ -88,6 +93,16 @@ def test_busy_port_is_skipped_only_by_default(tmp_path: Path) -> None:
         assert first != second
         with pytest.raises(SpikemeshError, match="cannot listen"), serve_dashboard(tmp_path, first[7:-1]):
             pass
+
+
+def test_silent_connections_are_bounded_and_lock_nobody_out(tmp_path: Path) -> None:
+    with serve_dashboard(tmp_path) as url, contextlib.ExitStack() as stack:
+        address = ("127.0.0.1", urlsplit(url).port)
+        clients = [stack.enter_context(socket.create_connection(address, HANG_S)) for _ in range(3 * MAX_CONNECTIONS)]
+        assert get_status(url) == 200
+        # The server sends nothing, so a socket is readable only once the server has closed it.
+        closed, _, _ = select.select(clients, [], [], 0)
+        assert len(clients) - len(closed) <= MAX_CONNECTIONS
 
 
 def test_stream_sends_everything_once_and_then_only_changes(finished_run: Path, tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ is changed or reset. Options that have their default value appear in the file as
 from __future__ import annotations
 
 import os
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -17,7 +18,7 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.errors import StoreError
+from spikemesh.errors import StoreError, TransportError
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -36,6 +37,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import is_hub_dataset
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.units import quote_path
 
 VERSION = 1
 FILE_NAME = "config.toml"
@@ -49,6 +51,9 @@ MAX_KEEP_GB = 1e6
 
 MAX_NICENESS = 19
 """The highest nice value that the operating system allows."""
+
+_ENTRY = re.compile(r"""^[ \t]*([\w-]+)[ \t]*=.*(\n[ \t]*["'\]].*)*""", re.MULTILINE)
+"""Matches an option in `config.toml`, even one with a syntax error, and the further lines of a list."""
 
 Seed = Annotated[int, Meta(ge=0)]
 
@@ -94,8 +99,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         return msgspec.convert(values | {"bucket": [*dict.fromkeys((*self.bucket, *values["bucket"]))]}, NodeConfig)
 
     def with_ticket(self, ticket: Ticket) -> NodeConfig:
-        """Return a copy with the ticket's buckets added, and with the ticket's relays if it names any."""
-        return self.with_options({"bucket": ticket.buckets, "relay": ticket.relays or self.relay})
+        """Return a copy with the ticket's buckets added, and with the ticket's relays unless the node has its own.
+
+        A ticket comes from somebody else, so it must not turn on relays that the node's owner has turned off.
+        """
+        return self.with_options({"bucket": ticket.buckets, "relay": self.relay or ticket.relays})
 
     def without_option(self, name: str) -> NodeConfig:
         """Return a copy with one option reset to its default.
@@ -221,8 +229,12 @@ def to_toml(config: NodeConfig) -> str:
     return "".join(lines)
 
 
-def read_node_config(folder: Path) -> NodeConfig:
+def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda name: True) -> NodeConfig:
     """Read and validate `config.toml` in a node's folder. A folder without that file has the default options.
+
+    Args:
+        is_needed: Returns whether to read the option with this name. The others get their default values, so a command
+            that helps with a broken node is not stopped by a mistake in an option that it does not use.
 
     Raises:
         StoreError: If the file is invalid. The message names the offending line or option.
@@ -232,15 +244,22 @@ def read_node_config(folder: Path) -> NodeConfig:
         if not path.exists():
             return NodeConfig()
         data = to_utf8(path.read_bytes())
+
+    def blank_unless_needed(entry: re.Match[str]) -> str:
+        if entry[1] == "version" or is_needed(entry[1]):
+            return entry[0]
+        return "\n" * entry[0].count("\n")  # An error must still name the right line.
+
     try:
-        options = tomllib.loads(data.decode(errors="replace"))
+        options = tomllib.loads(_ENTRY.sub(blank_unless_needed, data.decode(errors="replace")))
         version = options.pop("version", VERSION)
         if version != VERSION:
             raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
         return NodeConfig().with_options(options)
-    except (ValueError, RecursionError) as error:
+    except (ValueError, RecursionError, TransportError) as error:  # The last is for a bucket of an unknown kind.
         problem = "it is nested too deeply" if isinstance(error, RecursionError) else error
-        raise StoreError(f"{path} is invalid: {problem}", hint="Correct that line or comment it out with #.") from error
+        hint = f"Correct that line, or reset the option with `spikemesh config {quote_path(folder)} --unset NAME`."
+        raise StoreError(f"{path} is invalid: {problem}", hint=hint) from error
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
+from fsspec.implementations.memory import MemoryFileSystem
 
 from spikemesh.errors import InvalidData, TransportError, first_expected_error
 from spikemesh.swarm.transport.folder import IS_SUPPORTED, FolderStore, is_object_name
@@ -41,6 +42,7 @@ class Bucket:
 
     Raises:
         ValueError: If the URL has `@` or `?` (possible credentials) or `::` (chained file systems), or is too long.
+            Also if it would not name the same storage at the node's next start, as with `memory://`.
     """
 
     def __init__(self, url: str) -> None:
@@ -52,6 +54,17 @@ class Bucket:
             )
         with self._translate_errors("open"):
             file_system, root = fsspec.core.url_to_fs(url, skip_instance_cache=True, use_listings_cache=False)
+        if isinstance(file_system, MemoryFileSystem):
+            raise ValueError(
+                f"the bucket {url} would vanish with this process, and no other node could read it. Use a shared "
+                "folder, or a URL such as s3://name/folder."
+            )
+        _, is_url, path = url.partition("://")
+        if isinstance(file_system, LocalFileSystem) and is_url and not path.startswith(("/", "~")):
+            raise ValueError(
+                f"the bucket {url} would be another folder whenever the node starts in another directory. Pass the "
+                "folder as a plain path, such as ./shared."
+            )
         is_local = isinstance(file_system, LocalFileSystem) and IS_SUPPORTED
         self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 

@@ -29,6 +29,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from spikemesh import __version__
 from spikemesh.errors import SpikemeshError
@@ -46,7 +47,10 @@ TOKEN_PATTERN = re.compile(r"[A-Za-z0-9_-]{16,}")
 """A token is hard to guess, and can be pasted into a URL as it is."""
 
 MAX_CONNECTIONS = 32
-"""The server can share a process with a node, so its clients must not be able to starve that node."""
+"""The server can share a process with a node, so its clients must not be able to use up that node's open files."""
+
+BACKLOG = 32
+"""asyncio accepts this many connections at a time, each with an open file, before the server can close any."""
 
 HEADERS = [
     ("cache-control", "no-store"),
@@ -85,7 +89,8 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
         lifespan="off",
         ws="none",
         headers=HEADERS,
-        limit_concurrency=MAX_CONNECTIONS,
+        http=_make_bounded_protocol(),
+        backlog=BACKLOG,
         timeout_graceful_shutdown=2,
     )
     server = uvicorn.Server(config)
@@ -100,6 +105,29 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
             stopping.set()
             server.should_exit = True
             thread.join()
+
+
+def _make_bounded_protocol() -> type[asyncio.Protocol]:
+    """Return the HTTP protocol of one server. Beyond `MAX_CONNECTIONS`, it closes the oldest connection.
+
+    uvicorn's own limit applies only once a request has arrived, so it keeps any number of silent connections. Refusing
+    the newest instead would let those lock out the owner. A page whose connection is closed reconnects by itself.
+    """
+    transports: list[asyncio.Transport] = []
+
+    class BoundedProtocol(H11Protocol):
+        def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+            super().connection_made(transport)
+            transports.append(transport)
+            if len(transports) > MAX_CONNECTIONS:
+                transports.pop(0).abort()
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            if self.transport in transports:
+                transports.remove(self.transport)
+            super().connection_lost(exc)
+
+    return BoundedProtocol
 
 
 def check_access(bind: str | None, token: str | None) -> tuple[str, str]:

@@ -21,6 +21,7 @@ from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system import lock_file, read_proc, unlock_file
 
+LOCK_TAKEN = frozenset((errno.EWOULDBLOCK, errno.EACCES))
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
 PROBE_WAITS_S = (0.001, 0.01, 0.05)
@@ -67,7 +68,7 @@ def folder_lock(folder: Path) -> Iterator[None]:
                         f"{folder} is on a file system that does not support locks ({error.strerror}), so two nodes "
                         "could use it at once. Choose a folder on a local disk."
                     ) from error
-                if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+                if error.errno not in LOCK_TAKEN:
                     raise
                 raise StoreBusy(
                     f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
@@ -93,7 +94,7 @@ def is_locked(folder: Path) -> bool:
     try:
         # A shared lock conflicts with the node's exclusive one, but not with another probe at the same moment.
         return not _can_lock(folder / "lock", shared=True)
-    except OSError:  # There is no lock file.
+    except OSError:  # There is no lock file, or the file system has no locks. No node can be running in either case.
         return False
 
 
@@ -120,11 +121,13 @@ def is_unused(path: Path) -> bool:
 
 
 def _can_lock(path: Path, *, shared: bool) -> bool:
-    """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened."""
+    """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened, or has no locks."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # Without O_NONBLOCK, a named pipe would hang this.
     try:
         lock_file(fd, shared=shared)
-    except OSError:  # The lock is taken, or the file system has no locks.
+    except OSError as error:
+        if error.errno not in LOCK_TAKEN:
+            raise
         return False
     finally:
         os.close(fd)

@@ -12,13 +12,14 @@ from typing import Annotated
 
 import typer
 
-from spikemesh.errors import require_extras
-from spikemesh.run.config.node_config import to_toml
+from spikemesh.errors import StoreError, require_extras
+from spikemesh.run.config.node_config import FILE_NAME, to_toml
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore import points
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import quote_path
 
 
@@ -71,16 +72,26 @@ def config(
         refuse_options(context, ["unset"], "cannot be combined with --release-pins")
         _release_pins(folder)
         return
-    node_config = run.read_config()
-    for name in unset or ():
-        with usage_errors("--unset"):
-            node_config = node_config.without_option(name)
     if unset:
-        run.write_config(node_config)
+        with usage_errors("--unset"):
+            _reset_options(run, unset)
+    node_config = run.read_config()
     for line in to_toml(node_config).splitlines():
         print(escape_name(line))
     if unset and run.is_running:
         print("# The node is running. The change takes effect at its next start.")
+
+
+def _reset_options(run: RunFolder, names: list[str]) -> None:
+    """Reset options in `config.toml`. This repairs the file if all of its invalid options are among them."""
+    try:
+        node_config = run.read_config()
+    except StoreError:
+        node_config = run.read_config(lambda name: name not in names)
+        names = [name for name in names if "=" in name]  # Only `bucket=URL` remains to be done.
+    for name in names:
+        node_config = node_config.without_option(name)
+    write_file_atomic(run.path / FILE_NAME, to_toml(node_config).encode())
 
 
 def _release_pins(folder: Path) -> None:

@@ -167,7 +167,8 @@ def join(
         str | None, _option(NETWORK, "UDP address to listen on. Default: 0.0.0.0:0 (any free port).", metavar="IP:PORT")
     ] = None,
     relay: Annotated[
-        list[str] | None, _option(NETWORK, f"{RELAY_HELP} Default: the ticket's, or else public.", metavar="URL")
+        list[str] | None,
+        _option(NETWORK, f"{RELAY_HELP} Default: the ticket's, or else public.", metavar="URL"),
     ] = None,
     bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
     max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,

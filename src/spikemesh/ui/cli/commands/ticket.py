@@ -35,11 +35,13 @@ def ticket(
     if invite is not None and no_invite:
         raise typer.BadParameter("pass either --invite or --no-invite, not both")
     from spikemesh.run.keys import get_current_ticket
+    from spikemesh.swarm.codec import decode_ticket
 
     run = RunFolder.open_existing(folder)
     # `invite` is an invite's name, True for the node's own (none in a public run), or False for none.
-    print(get_current_ticket(run, invite=not no_invite if invite is None else invite))
-    relay = run.read_config().relay
+    text = get_current_ticket(run, invite=not no_invite if invite is None else invite)
+    print(text)
+    relay = decode_ticket(text).relays
     if relay == "none":
         print("This ticket turns relays off, so its holder can reach only peers with a direct route.", file=sys.stderr)
     elif relay not in ("", "public"):

@@ -7,6 +7,7 @@ examine the folder, peers and buckets (shared storage) that `spikemesh join` wou
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -19,12 +20,14 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.errors import StoreError, TicketError
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
-from spikemesh.ui.cli.commands.doctor.finding import Finding, ok
+from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok
 from spikemesh.ui.cli.commands.doctor.folder import check_folder
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
@@ -70,7 +73,7 @@ def doctor(
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
     relay: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: the ticket's or the node's.")
+        list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: the node's or the ticket's.")
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
@@ -123,61 +126,72 @@ def _run_checks(
     run: str | None, folder: Path | None, bind: str | None, options: Mapping[str, object]
 ) -> Iterator[Finding]:
     from spikemesh.kernels import instruction_set
-    from spikemesh.ui.cli.commands.doctor.network import check_network
+    from spikemesh.ui.cli.commands.doctor.network import Contacts, check_network
 
     wall_s = time.time()
     monotonic_s = time.monotonic()
-    run_folder, contacts = _resolve_target(run, folder, options)
+    run_folder, ticket = _resolve_target(run, folder)
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
     if run_folder.has_genesis:
         yield from check_folder(run_folder)
     yield machine.check_memory(available_memory_bytes())
     yield from machine.check_disk(run_folder.path)
-    bind = bind or run_folder.read_config().bind
-    last_port = run_folder.read_port()
-    yield from asyncio.run(check_network(bind, contacts, last_port=last_port, is_running=run_folder.is_running))
+    is_node_folder = run is not None or run_folder.has_genesis  # Otherwise a config.toml is some other program's.
+    try:
+        saved = run_folder.read_config(_may_affect_network) if is_node_folder else NodeConfig()
+    except StoreError as error:  # With the default options, the checks could contact relays that are turned off.
+        yield note("network", f"not checked, because {error.problem}")
+    else:
+        config = (saved if ticket is None else saved.with_ticket(ticket)).with_options(options)
+        contacts = Contacts(run_id=None, relay=config.relay)
+        if run is not None:
+            contacts = _list_contacts(run_folder, ticket, config)
+        last_port = run_folder.read_port()
+        checks = check_network(bind or config.bind, contacts, last_port=last_port, is_running=run_folder.is_running)
+        yield from asyncio.run(checks)
     jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
     yield machine.check_clock(run_folder.path, time.time(), jumped_s)
 
 
-def _resolve_target(run: str | None, folder: Path | None, options: Mapping[str, object]) -> tuple[RunFolder, Contacts]:
-    """Return the node's folder and the peers, buckets and relay that it would contact if it joined with `options`."""
-    from spikemesh.swarm.codec import decode_ticket
+def _may_affect_network(name: str) -> bool:
+    """Return whether the network checks need this option. An unknown one may be a misspelled `relay = "none"`."""
+    return name in ("bind", "bucket", "relay") or name not in NodeConfig.__struct_encode_fields__
+
+
+def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Ticket | None]:
+    """Return the node's folder, which may not exist yet, and the ticket if `run` is one."""
+    if run is None:
+        return RunFolder(folder or Path()), None
+    path = find_folder(run)
+    if path is not None:
+        return RunFolder.open_existing(path), None
+    ticket = decode_ticket(str(check_ticket_prefix(run)))
+    run_folder = RunFolder(folder or Path("runs") / ticket.run_id.hex()[:12])
+    run_folder.require_joinable(ticket.run_id)
+    return run_folder, ticket
+
+
+def _list_contacts(run_folder: RunFolder, ticket: Ticket | None, config: NodeConfig) -> Contacts:
+    """Return the peers, buckets and relay that the node would contact, with or without a ticket."""
     from spikemesh.swarm.sync.peers import to_peer_address
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
-    if run is None:
-        return RunFolder(folder or Path()), Contacts(run_id=None, relay=str(options.get("relay", "")))
-
-    path = find_folder(run)
-    run_id: bytes | None
-    if path is None:  # `run` is a ticket, and the node would join in a folder that may not exist yet.
-        ticket = decode_ticket(str(check_ticket_prefix(run)))
-        run_id = ticket.run_id
-        run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
-        run_folder.require_joinable(run_id)
-        node_config = run_folder.read_config().with_ticket(ticket).with_options(options)
-        peers = [to_peer_address(peer) for peer in ticket.peers]
-    else:
-        run_folder = RunFolder.open_existing(path)
-        node_config = run_folder.read_config().with_options(options)
+    run_id = None
+    if ticket is None:
         peers = list(run_folder.read_peers())
-        try:
-            # The genesis is the file that defines the run, and its hash is the run's id.
-            run_folder.read_genesis()
-        except (TicketError, StoreError):  # `check_folder` reports this.
-            run_id = None
-        else:
+        with contextlib.suppress(TicketError, StoreError):  # `check_folder` reports this.
             run_id = run_folder.read_run_id()
-    contacts = Contacts(
+    else:
+        peers = [to_peer_address(peer) for peer in ticket.peers]
+        run_id = ticket.run_id
+    return Contacts(
         run_id=run_id,
         peers=[peer for peer in peers if peer.addresses or peer.relay_url],
-        buckets=node_config.bucket,
-        relay=node_config.relay,
-        has_run=path is not None,
+        buckets=config.bucket,
+        relay=config.relay,
+        has_run=ticket is None,
     )
-    return run_folder, contacts
 
 
 def _print_findings(findings: list[Finding]) -> None:

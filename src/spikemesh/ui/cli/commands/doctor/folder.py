@@ -28,6 +28,7 @@ def check_folder(run: RunFolder) -> Iterator[Finding]:
     if missing_packages("node"):  # `check_version` reports this.
         return
     checks = {
+        "options": check_options,
         "files": check_small_files,
         "keys": check_keys,
         "health": check_health,
@@ -37,11 +38,20 @@ def check_folder(run: RunFolder) -> Iterator[Finding]:
         "dataset": check_dataset,
         "capacity": check_capacity,
     }
+    reported = set()  # Several checks read the options, and all of them fail in the same way if those are invalid.
     for name, check in checks.items():
         try:
             yield from check(run, genesis)
         except SpikemeshError as error:
-            yield problem(name, error)
+            if str(error) not in reported:
+                yield problem(name, error)
+            reported.add(str(error))
+
+
+def check_options(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
+    """Check `config.toml`."""
+    run.read_config()
+    yield ok("options", "the saved options are valid")
 
 
 def check_small_files(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:

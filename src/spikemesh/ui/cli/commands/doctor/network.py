@@ -256,11 +256,11 @@ def _explain_no_reply(peer: PeerAddress, *, has_relays: bool) -> str:
         return common_error
     hosts = [ipaddress.ip_address(_Address.parse(address).host) for address in peer.addresses]
     if hosts and all(host.is_loopback for host in hosts):
-        return "it listens only on loopback, so other machines cannot reach it"
+        return "no reply. It is not running, or it runs on another machine and listens only on loopback there"
     if has_relays:
         return "no reply, either directly or through a relay. It is not running, is offline, or uses other relays"
     if hosts and all(host.is_private for host in hosts):
-        return "no reply. Its addresses are private, so it is reachable only inside its own network"
+        return "no reply. It is not running, or it is in another network, where it has only private addresses"
     return "no reply. It is not running, a firewall drops UDP, or its address has changed"
 
 
