@@ -132,7 +132,7 @@ class Code(StrEnum):
     PARAMETER_NOT_SHARED = auto()
     TENSORS_MAY_DIFFER = auto()
     BUFFERS_REPLACED = auto()
-    BUFFERS_HAVE_NAN = auto()
+    BUFFERS_NOT_FINITE = auto()
     BUFFER_CHANGES_DISCARDED = auto()
     SAMPLER_NOT_RESEEDED = auto()
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from transformers import DistilBertConfig, DistilBertForSequenceClassification, DistilBertModel
 
 from spikemesh.diloco.attached import description
-from spikemesh.diloco.attached.arrays import has_same_bits
+from spikemesh.diloco.attached.arrays import from_array, has_same_bits
 from spikemesh.diloco.attached.buffers import SharedBuffers
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DuplicateKey, ModelMismatch
@@ -123,6 +123,27 @@ def test_only_own_changes_are_published(tmp_path: Path) -> None:
     assert list_published(tmp_path) == [set(), {"table"}, {"table"}] and torch.equal(loop.model.table, table)
 
 
+@pytest.mark.parametrize("outlier", [torch.inf, torch.nan, 1e30])
+def test_overflow_does_not_reach_other_workers(tmp_path: Path, caplog: Log, outlier: float) -> None:
+    """With 1e30, only the variance overflows, and the mean becomes huge."""
+    loop = make_normed()
+    with loop.attach(tmp_path, sync_every=1):
+        with torch.no_grad():
+            loop.model(torch.tensor([[outlier], [0.0]]).expand(2, 8))
+        loop.model.table += 1
+        loop.idle()
+    assert set().union(*list_published(tmp_path)) == {"table"}
+    assert len(find_logged(caplog, Code.BUFFERS_NOT_FINITE)) == 1
+    healthy = make_normed()
+    healthy.attach(tmp_path).close()
+    assert healthy.model.eval()(torch.ones(1, 8)).abs().max() < 10
+
+
+def test_finite_buffer_stays_finite_in_a_narrower_dtype() -> None:
+    values = torch.tensor([1e6, -1e6, 1, -torch.inf]).numpy()
+    assert from_array(values, torch.empty(4, dtype=torch.half)).tolist() == [65504, -65504, 1, -torch.inf]
+
+
 def make_unusual(seed: int) -> nn.Module:
     model = make_model(seed)
     values = torch.rand(4, 4)
@@ -137,7 +158,7 @@ def make_unusual(seed: int) -> nn.Module:
             "packed": (100 * values).to(torch.uint8).view(torch.float4_e2m1fn_x2),
             "conjugate": (values * 1j).conj(),
             "flags": values > 0.5,
-            "mask": values.masked_fill(values > 0.5, -torch.inf),
+            "mask": torch.full((4, 4), -torch.inf).triu(1),
             "scalar": values.double().sum(),
             "empty": torch.empty(0, 3),
             "transposed": values.clone().T,
@@ -174,7 +195,7 @@ def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None: 
         actual = third.model.get_buffer(name)
         wanted = expected.get_buffer(name)
         assert (actual.dtype, actual.layout) == (wanted.dtype, wanted.layout) and has_same_bits(actual, wanted), name
-    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER, Code.BUFFERS_HAVE_NAN)
+    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER, Code.BUFFERS_NOT_FINITE)
     code, out, _ = run("export", tmp_path / "run", "-o", tmp_path / "out.safetensors")
     assert code == 0 and "lacks b_huge," in out
     assert torch.equal(load_file(tmp_path / "out.safetensors")["b_complex64"], expected.b_complex64)
@@ -238,7 +259,7 @@ def test_teacher_is_exported_as_it_was_trained(
 def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, run: Run) -> None:  # noqa: F811
     def make(seed: int) -> Loop:
         model = make_model()
-        model.large = nn.Parameter(torch.ones(description.MAX_FROZEN_BYTES), requires_grad=False)
+        model.large = nn.Parameter(torch.ones(description.MIN_FROZEN_BYTES), requires_grad=False)
         torch.manual_seed(seed)
         model.register_buffer("growing", torch.zeros(0))
         model.register_buffer("late", None)
@@ -277,7 +298,7 @@ def make_frozen(trainable: int, frozen: int, seed: int) -> Loop:
 def test_only_another_base_model_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainable: int, frozen: int, is_refused: bool
 ) -> None:
-    monkeypatch.setattr(description, "MAX_FROZEN_BYTES", 400)
+    monkeypatch.setattr(description, "MAX_TOTAL_BUFFER_BYTES", 400)
     creator, other = (make_frozen(trainable, frozen, seed) for seed in range(2))
     creator.attach(tmp_path).close()
     if is_refused:
@@ -288,9 +309,18 @@ def test_only_another_base_model_is_refused(
     assert torch.equal(other.weights, creator.weights) != is_refused
 
 
+def test_joining_does_not_download_the_base_model(tmp_path: Path) -> None:
+    """The adapter has 1.9 MB, and the base model consists of many small tensors."""
+    base = [nn.Parameter(torch.full((65_536,), float(number)), requires_grad=False) for number in range(80)]
+    adapter = torch.randn(475_000)
+    Loop(nn.ParameterList([adapter, *base])).attach(tmp_path).close()
+    assert RunFolder(tmp_path).read_genesis().init_bytes < 1.3 * adapter.nbytes
+
+
 def test_unseeded_lora_classifier_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:  # noqa: F811
     """As in DistilBERT, the random head is larger than the frozen parameters that are shared."""
-    monkeypatch.setattr(description, "MAX_FROZEN_BYTES", 100)
+    monkeypatch.setattr(description, "MIN_FROZEN_BYTES", 100)
+    monkeypatch.setattr(description, "FROZEN_SHARE", 0)
     config = DistilBertConfig(vocab_size=8, dim=16, n_layers=1, n_heads=2, hidden_dim=16, max_position_embeddings=4)
     DistilBertModel(config).save_pretrained(tmp_path / "base")
     tokens = torch.arange(8).view(2, 4)

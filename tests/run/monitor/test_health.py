@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.health import diagnose, find_notices
 from spikemesh.run.monitor.statistics import BucketStatistics
-from tests.ui.demo.statistics import make_statistics
+from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 
 FOLDER = Path("canary")
 BROKEN_BUCKET = BucketStatistics(url="s3://canary", num_uploaded=0, num_downloaded=0, error="denied")
@@ -51,6 +51,16 @@ def test_diagnosis_is_the_worst_problem_or_else_the_activity(
     assert (notice.code, notice.level) == (code, level)
     assert notice.hint or level == "info" or notice is PAUSE
     assert "canary" not in notice.text  # Reports include the text.
+
+
+@pytest.mark.parametrize(
+    ("is_admin", "codes"),
+    [(True, [Code.WRONG_SUM, Code.SEALED_AFTER_BAN, Code.ONLY_ONE_SEALER]), (False, [Code.WRONG_SUM])],
+)
+def test_only_the_admin_is_warned_of_what_harms_no_member_yet(is_admin: bool, codes: list[Code]) -> None:
+    sealing = replace(make_troubled_sealing("ada"), is_admin=is_admin)
+    stats = replace(make_statistics(), sealing=sealing, stored_bytes=10**10)
+    assert [notice.code for notice in find_notices(stats, is_running=False) if notice.level != "info"] == codes
 
 
 def test_stopped_node_keeps_only_the_problems_of_its_files_and_its_training() -> None:

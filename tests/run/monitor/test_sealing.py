@@ -57,9 +57,7 @@ class Watcher:
             self.poll()
 
     def list_warnings(self) -> list[Notice]:
-        """Return the logged warnings, except those that are normal in these runs."""
-        ignored = (Code.ONLY_ONE_SEALER, Code.UPDATES_REMOVED)
-        return [event for event in self.events if event.level != "info" and event.code not in ignored]
+        return [event for event in self.events if event.level != "info"]
 
 
 def find_codes(stats: NodeStatistics) -> list[Code]:
@@ -143,7 +141,10 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
         node = await mesh.join(1)
         watcher = Watcher(node)
         stats = watcher.poll()
-        assert find_codes(stats) == find_codes(Watcher(founder).poll()) == [Code.ONLY_ONE_SEALER]
+        founder_stats = Watcher(founder).poll()
+        assert not find_codes(stats) and not find_codes(founder_stats), "a short run needs no second sealer"
+        assert not find_codes(replace(stats, stored_bytes=health.LONG_RUN_BYTES)), "only the admin can name one"
+        assert find_codes(replace(founder_stats, stored_bytes=health.LONG_RUN_BYTES)) == [Code.ONLY_ONE_SEALER]
         assert health.diagnose(stats, Path(), is_running=True, now_s=stats.time_s).code == Code.FOLLOWING
         orphaned = replace(stats, sealing=replace(stats.sealing, contacts=()))
         assert find_codes(orphaned) == [Code.NO_SEALER]
@@ -151,6 +152,7 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
         await mesh.decide(AddSealer(node.id))
         await mesh.settle()
         assert not find_codes(watcher.poll())
+        assert not find_codes(replace(Watcher(founder).poll(), stored_bytes=health.LONG_RUN_BYTES))
         await mesh.decide(RemoveSealer(node.id))
         await mesh.settle()
         watcher.poll()

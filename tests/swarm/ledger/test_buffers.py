@@ -200,9 +200,11 @@ def test_lost_buffers_are_rebuilt_or_downloaded(backend: str, tmp_path: Path) ->
     run_in_mesh(backend, scenario, tmp_path, BUFFER_GENESIS)
 
 
-VALID = make_buffers(count=1, var=[2, -float("inf")]).encode()
+VALID = make_buffers(count=1, var=[2, -3e38]).encode()
 INVALID = {
     "NaN": make_buffers(var=[1, float("nan")]).encode(),
+    "infinity": make_buffers(var=[1, float("inf")]).encode(),
+    "negative infinity": make_buffers(var=[-float("inf"), 1]).encode(),
     "unknown name": msgspec.msgpack.encode({"other": bytes(8)}),
     "too short": msgspec.msgpack.encode({"var": bytes(4)}),
     "too long": msgspec.msgpack.encode({"var": bytes(12)}),

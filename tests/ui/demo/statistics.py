@@ -58,6 +58,7 @@ def make_troubled_sealing(name: str) -> SealingStatistics:
     return SealingStatistics(
         contacts=(SealerContact(id=sealer, name=name, is_reachable=False, silent_s=600.0),),
         has_other_members=True,
+        is_admin=True,
         silent_s=600.0,
         num_unanswered=9,
         budget_left_s=7200.0,

@@ -54,9 +54,17 @@ def to_array(tensor: Tensor) -> Array:
 
 
 def from_array(values: Array, like: Tensor) -> Tensor:
-    """Return a dense CPU tensor with a copy of `values`, and with the dtype and the shape of `like`."""
+    """Return a dense CPU tensor with a copy of `values`, and with the dtype and the shape of `like`.
+
+    Another worker may use a wider dtype. A finite value that is too large for `like` stays finite, at the limit.
+    """
     tensor = torch.from_numpy(values.copy()).reshape(like.shape)
-    return tensor.to(_choose_dtype(like)).view(like.dtype) if _is_packed(like) else tensor.to(like.dtype)
+    if _is_packed(like):
+        return tensor.to(_choose_dtype(like)).view(like.dtype)
+    if like.is_floating_point() and tensor.is_floating_point():
+        limit = min(torch.finfo(like.dtype).max, torch.finfo(tensor.dtype).max)
+        tensor = torch.where(tensor.isfinite(), tensor.clamp(-limit, limit), tensor)
+    return tensor.to(like.dtype)
 
 
 def to_layout(dense: Tensor, like: Tensor) -> Tensor:

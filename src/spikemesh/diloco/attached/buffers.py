@@ -37,7 +37,7 @@ class SharedBuffers:
         self._initial = unpack_initial_buffers(genesis, initial_tensors)
         self._unchanged: dict[str, bytes] = {}
         """The values of the buffers that have not changed since they were loaded."""
-        self._with_nan: set[str] = set()
+        self._reported_not_finite: set[str] = set()
         self.reset: ResetRef | None = None
 
     def _list_fitting(self) -> list[BufferSpec]:
@@ -80,20 +80,26 @@ class SharedBuffers:
 
         The others are left out. Otherwise this worker would republish the values that it has loaded, and they would
         survive a retraction of the update that they came from.
+
+        If a changed buffer holds NaN or infinity, all buffers of its module are left out too. An overflow that makes a
+        BatchNorm's variance infinite can leave its mean finite, but just as useless.
         """
-        arrays = {}
-        with_nan = set()
+        changed = {}
         for spec in self._list_fitting():
             values = self._read(spec)
-            if values.tobytes() == self._unchanged.get(spec.name):
-                continue
-            self._unchanged.pop(spec.name, None)
-            if np.isnan(values).any():
-                with_nan.add(spec.name)
-            else:
-                arrays[spec.name] = values
-        if not with_nan <= self._with_nan:
-            self._with_nan |= with_nan
-            text = f"did not publish {format_names(with_nan)}, because of NaN values"
-            log_notice(Notice.warning(Code.BUFFERS_HAVE_NAN, text, names=sorted(with_nan)))
-        return Buffers(arrays)
+            if values.tobytes() != self._unchanged.get(spec.name):
+                self._unchanged.pop(spec.name, None)
+                changed[spec.name] = values
+
+        not_finite = {name for name, values in changed.items() if not np.isfinite(values).all()}
+        if not not_finite <= self._reported_not_finite:
+            self._reported_not_finite |= not_finite
+            text = f"found NaN or infinity in {format_names(not_finite)}, so those modules' buffers are not published"
+            hint = "If a forward pass has overflowed, restart the script, which loads the run's buffers again."
+            log_notice(Notice.warning(Code.BUFFERS_NOT_FINITE, text, hint=hint, names=sorted(not_finite)))
+        withheld = {_get_module_name(name) for name in not_finite}
+        return Buffers({name: values for name, values in changed.items() if _get_module_name(name) not in withheld})
+
+
+def _get_module_name(buffer_name: str) -> str:
+    return buffer_name.rpartition(".")[0]

@@ -26,8 +26,12 @@ from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_TOTAL_BUFFE
 from spikemesh.swarm.crdt import LocalTensor
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 
-MAX_FROZEN_BYTES = 1 << 20
-"""A larger frozen parameter is not sent, unless it is a copy of a trainable one."""
+FROZEN_SHARE = 0.25
+MIN_FROZEN_BYTES = 256 << 10
+"""The shared frozen parameters may total `FROZEN_SHARE` of the size of the trainable ones, or else this many bytes.
+
+Every node downloads them when it joins, although each worker of a fine-tuning run has the base model already.
+"""
 
 
 def describe_model(model: AttachedModel) -> ModelDescription:
@@ -72,23 +76,27 @@ def _describe_frozen(model: AttachedModel) -> list[LocalTensor]:
 
 
 def _choose_buffers(model: AttachedModel, frozen: Sequence[LocalTensor]) -> tuple[BufferSpec, ...]:
-    """Choose the buffers within the size limit. Module buffers and copies get room first, as they may change."""
-
-    def list_smallest_first(names: Sequence[str]) -> list[BufferSpec]:
-        specs = (describe_buffer(name, model.get(name)) for name in names)
-        return sorted(specs, key=lambda spec: spec.num_bytes)
-
+    """Choose the buffers within the size limits. Module buffers and copies get room first, as they may change."""
     copies = [tensor.name for tensor in frozen if tensor.kind == "copy"]
+    chosen = _choose_smallest(model, [*model.tensors.buffers, *copies], MAX_TOTAL_BUFFER_BYTES)
+    free_bytes = MAX_TOTAL_BUFFER_BYTES - sum(spec.num_bytes for spec in chosen)
+
+    trainable_bytes = torch.float32.itemsize * sum(parameter.numel() for parameter in model.trainable.values())
+    frozen_bytes = max(MIN_FROZEN_BYTES, int(FROZEN_SHARE * trainable_bytes))
     others = [tensor.name for tensor in frozen if tensor.kind == "frozen"]
-    candidates = list_smallest_first([*model.tensors.buffers, *copies])
-    candidates += [spec for spec in list_smallest_first(others) if spec.num_bytes <= MAX_FROZEN_BYTES]
+    chosen += _choose_smallest(model, others, min(free_bytes, frozen_bytes))
+    return tuple(sorted(chosen, key=lambda spec: spec.name))
+
+
+def _choose_smallest(model: AttachedModel, names: Sequence[str], free_bytes: int) -> list[BufferSpec]:
+    """Return as many of these tensors as can be sent in `free_bytes`."""
+    specs = [describe_buffer(name, model.get(name)) for name in names]
     chosen = []
-    free_bytes = MAX_TOTAL_BUFFER_BYTES
-    for spec in candidates:
+    for spec in sorted(specs, key=lambda spec: spec.num_bytes):
         if spec.num_bytes <= free_bytes and len(spec.shape) <= MAX_BUFFER_DIMENSIONS and model.fits(spec):
             chosen.append(spec)
             free_bytes -= spec.num_bytes
-    return tuple(sorted(chosen, key=lambda spec: spec.name))
+    return chosen
 
 
 def describe_transients(model: AttachedModel) -> dict[str, str]:

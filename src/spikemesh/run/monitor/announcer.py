@@ -66,7 +66,7 @@ class Announcer:
         self._retracted = stats.retracted_updates
 
         if self._num_removed is not None and stats.num_removed > self._num_removed:
-            yield Notice.warning(
+            yield Notice.info(
                 Code.UPDATES_REMOVED,
                 f"the admin has removed updates from the model; {stats.num_removed} in all",
                 hint=f"List them with `spikemesh admin log {quote_path(self._folder)}`.",

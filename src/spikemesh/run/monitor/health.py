@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
@@ -32,6 +34,15 @@ DELIVERY_S = 300.0
 SNAPSHOT_PARAMETERS_PER_S = 250_000
 """The speed at which a slow connection, of about 8 Mbit/s, downloads a model."""
 
+LONG_RUN_BYTES = 1_000_000_000
+"""A run needs a second sealer once it has produced about this much data, a quarter of the default disk budget.
+
+A shorter run would end long before the updates of an outage could fill anybody's budget.
+"""
+
+CONCERNS_EVERYBODY = frozenset({Code.WRONG_SUM, Code.RESET_PENDING})
+"""The problems for the admin that also put each member's model or training at risk."""
+
 ADD_SEALER = "`spikemesh admin sealer FOLDER KEY`"
 REMOVE_SEALER = "`spikemesh admin sealer FOLDER KEY --remove`"
 RETRACT = "`spikemesh admin retract FOLDER UPDATE`"
@@ -39,8 +50,15 @@ ROLLBACK = "`spikemesh admin rollback FOLDER TARGET`"
 
 
 def find_notices(stats: NodeStatistics, *, is_running: bool = True) -> list[Notice]:
-    """Return the node's own problems, most serious first, and then those for the run's admin."""
-    return [*_iter_own_problems(stats, is_running=is_running), *_iter_admin_problems(stats)]
+    """Return the node's own problems, most serious first, and then those for the run's admin.
+
+    A problem that only the admin can solve is a warning on the admin's node, and only information on the others.
+    """
+    notices = list(_iter_own_problems(stats, is_running=is_running))
+    for problem in _iter_admin_problems(stats):
+        is_for_this_user = stats.sealing.is_admin or problem.code in CONCERNS_EVERYBODY
+        notices.append(problem if is_for_this_user else replace(problem, level="info"))
+    return notices
 
 
 def diagnose(
@@ -239,12 +257,13 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
         text = "this run has no sealer, so training will pause when the disk budget is full"
         yield Notice.warning(Code.NO_SEALER, text, hint=f"The admin should name one with {ADD_SEALER}.")
     yield from map(_describe_finding, list_findings(stats))
-    if sealing.has_other_members and len(sealing.contacts) == 1:
+    is_long_run = stats.stored_bytes >= min(LONG_RUN_BYTES, stats.budget_bytes / 2)
+    if sealing.is_admin and is_long_run and sealing.has_other_members and len(sealing.contacts) == 1:
         yield Notice.warning(
             Code.ONLY_ONE_SEALER,
             "this run has only one sealer (a node that signs the sum of all updates), so training will pause if that "
             "node stays offline for long",
-            hint=f"For a long run, the admin should name a second one by its node's key with {ADD_SEALER}.",
+            hint=f"Name a second one by its node's key with {ADD_SEALER}.",
         )
 
 

@@ -173,6 +173,8 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """One entry for each sealer, in the order in which they act."""
     has_other_members: bool = False
     """Whether this node knows of a member that is not a sealer."""
+    is_admin: bool = False
+    """Whether this node has the admin key, with which its owner can name sealers and remove updates."""
     validates_guests: bool = False
     """Whether the run is public, and this node can judge updates if it is a sealer."""
     silent_s: float = 0.0

@@ -42,7 +42,7 @@ def decode_buffers(data: Blob, specs: Sequence[BufferSpec]) -> Buffers:
     """Decode untrusted values of some of the buffers `specs`.
 
     Raises:
-        InvalidData: If the encoding is not canonical, or a buffer is unknown, has the wrong size or contains NaN.
+        InvalidData: If the encoding is not canonical, or a buffer is unknown, has the wrong size or is not finite.
     """
     if not data:
         return NO_BUFFERS
@@ -54,8 +54,8 @@ def decode_buffers(data: Blob, specs: Sequence[BufferSpec]) -> Buffers:
         if name not in specs_by_name:
             raise InvalidData(f"this run has no buffer {name!r:.64}")
         values = view_buffer(raw, specs_by_name[name])
-        if np.isnan(values).any():
-            raise InvalidData(f"the buffer {name:.64} contains NaN")
+        if not np.isfinite(values).all():
+            raise InvalidData(f"the buffer {name:.64} contains NaN or infinity")
         arrays[name] = values
     return Buffers(arrays)
 

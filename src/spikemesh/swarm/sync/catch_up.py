@@ -182,9 +182,10 @@ class CatchUp:
             was_corrected = await self._admission.change(self._ledger.recompute)
             if was_corrected:
                 text = "this node's merged weights were wrong and have been recomputed. Its memory may be faulty"
+                self._events.emit(Notice.warning(Code.RECOMPUTED, text, was_corrected=True))
             else:
                 text = "recomputed the merged weights and found no error"
-            self._events.emit(Notice.warning(Code.RECOMPUTED, text, was_corrected=was_corrected))
+                self._events.emit(Notice.info(Code.RECOMPUTED, text, was_corrected=False))
             self._has_mismatch.clear()
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 

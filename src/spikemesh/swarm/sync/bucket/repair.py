@@ -181,12 +181,12 @@ class BucketRepair:
         if content is not None:
             await self._client.put(suspect.name, content)
             text = f"{url} was {condition}, so this node uploaded it again"
-            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=False))
+            events.emit(Notice.info(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=False))
             return True
         # Nodes keep only their current chunks and the newest deltas, but these suffice to make the object unnecessary.
         if suspect.is_replaceable and await self._manifests.replace_snapshot(self._rng):
             text = f"{url} was {condition}, so this node uploaded a snapshot that replaces it"
-            events.emit(Notice.warning(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=True))
+            events.emit(Notice.info(Code.BUCKET_OBJECT_REPAIRED, text, url=url, reason=condition, by_snapshot=True))
             return True
         events.emit(describe_damaged_object(url, condition))
         return False
