@@ -154,6 +154,7 @@ class Code(StrEnum):
 
     # Conditions: problems that the admin should act on
     WRONG_SUM = auto()
+    SUM_UNCHECKED = auto()
     NO_SEALER = auto()
     ONLY_ONE_SEALER = auto()
     RESET_PENDING = auto()

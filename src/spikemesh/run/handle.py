@@ -7,6 +7,7 @@ networking packages (the `node` extra).
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -34,6 +35,13 @@ from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey
 from spikemesh.utils.units import quote_path
 
 
+def _log_risks(preview: Outcome) -> bool:
+    """Accept any decision, because a script cannot be asked, but say what it may cost."""
+    for risk in preview.risks.values():
+        logging.getLogger(__name__).warning("%s", risk)
+    return True
+
+
 class Run:
     """A handle to a run's folder on this machine, returned by `create`, `open` and `join`.
 
@@ -43,8 +51,8 @@ class Run:
 
     The methods that moderate the run, such as `ban`, also work whether or not the node is running, in this process or
     another. They raise `ModerationError`, and change nothing, if the admin key is missing or the change is impossible.
-    Unlike the command line, they never ask for confirmation. Call one with `dry_run` first, and check what it discards
-    and `Outcome.may_be_outdated`. Afterward, check `Outcome.is_delivered`.
+    Unlike the command line, they never ask for confirmation, and only log their risks before they sign. Call one with
+    `dry_run` first, and check what it discards and `Outcome.risks`. Afterward, check `Outcome.is_delivered`.
 
     Example:
         >>> import spikemesh
@@ -59,7 +67,7 @@ class Run:
         model: ModelFunctions,
         node: NodeThread | None = None,
         *,
-        confirm: Callable[[Outcome], bool] = lambda _: True,
+        confirm: Callable[[Outcome], bool] = _log_risks,
     ) -> None:
         self._folder = folder
         self._model = model
@@ -209,8 +217,8 @@ class Run:
 
         Args:
             limit: Return only this many of the newest updates.
-            measure: Measure how each of them changed the held-out loss, instead of trusting its worker. This takes one
-                evaluation per update, and reaches back as far as this node still has the deltas.
+            measure: Measure how each of them changed the evaluation loss, instead of trusting its worker. This takes
+                one evaluation per update, and reaches back as far as this node still has the deltas.
 
         Raises:
             DataError: If `measure` is set and the node's dataset cannot be read.
@@ -304,7 +312,7 @@ class Run:
         Args:
             updates: The ids of the updates, from `log`. The first few hex digits suffice.
             force: Continue although this node lacks the result of a command that was given on another machine.
-            dry_run: Only return how much work would be lost, and the held-out loss either way.
+            dry_run: Only return how much work would be lost, and the evaluation loss either way.
         """
         check_is_list(updates, "update ids")
         for update in updates if isinstance(updates, Sequence) else [updates]:
@@ -326,7 +334,7 @@ class Run:
                 a restore point, to return to exactly that model even if the deltas since then are gone. A file that a
                 member has sent is validated and copied into the node's `restore-points` folder, also in a dry run.
             force: Continue although this node lacks the result of a command that was given on another machine.
-            dry_run: Only return how much work would be lost, and the held-out loss either way.
+            dry_run: Only return how much work would be lost, and the evaluation loss either way.
         """
         if not isinstance(update, Path):
             _check_is_text(update)

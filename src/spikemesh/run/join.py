@@ -17,7 +17,7 @@ from typing import Protocol
 
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.notices import Code, Notice
-from spikemesh.run.admin.execution import serve_commands
+from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_path
@@ -277,10 +277,11 @@ async def _run_tasks(
             group.create_task(keep_ticket_current(session.folder, node.transport))
             group.create_task(node.run())
             group.create_task(session.restore_keeper.run())
+            # The admin may need a command to remove the very peer that keeps the node from catching up.
+            group.create_task(serve_commands(node, session.folder))
             if not await connect_to_run(session, contact):
                 text = "no peers are reachable yet; continuing alone and listening for connections"
                 node.events.emit(Notice.info(Code.NO_PEERS_REACHABLE, text))
-            group.create_task(serve_commands(node, session.folder))
             await session.wait_for_repair()
             if was_sealer and node.admin is not None:
                 await node.admin.apply(AddSealer(node.id))

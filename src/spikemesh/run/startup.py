@@ -300,12 +300,37 @@ def _replace_old_status(session: NodeSession) -> None:
         if session.folder.read_statistics() != last_stats:
             return
         stats = session.statistics()
-        if last_stats is not None and last_stats.worker is not None:
-            worker = last_stats.worker
-            if stats.num_removed != last_stats.num_removed:  # The worker's notices were about another model.
-                worker = msgspec.structs.replace(worker, notices=())
-            stats = msgspec.structs.replace(stats, worker=worker)
+        if last_stats is not None:
+            stats = msgspec.structs.replace(stats, worker=last_stats.worker)
+            if stats.num_removed != last_stats.num_removed:
+                stats = _drop_removed_training(stats, session.node)
         session.folder.write_statistics(stats)
+
+
+def _drop_removed_training(stats: NodeStatistics, node: Node) -> NodeStatistics:
+    """Return `stats` without the rounds and the losses that describe the model from before a removal of updates."""
+    records = node.ledger.records
+    worker = stats.worker
+    if worker is not None:
+        latest = records.get_latest(node.id)
+        num_completed = 0 if latest is None else latest.round
+        is_done = worker.state == "done" and num_completed >= worker.round
+        worker = msgspec.structs.replace(
+            worker,
+            state="done" if is_done else "starting",
+            round=num_completed,
+            progress=num_completed / worker.num_rounds if worker.num_rounds else 0.0,
+            loss=None,
+            held_out_loss=None,
+            metrics={},
+            notices=(),
+        )
+    dataset = stats.dataset
+    if dataset is not None:
+        num_untouched = min((removal.start for removal in records.manifest.body.removals), default=0)
+        curve = tuple(point for point in dataset.loss_curve_nats if point.num_updates <= num_untouched)
+        dataset = msgspec.structs.replace(dataset, loss_curve_nats=curve)
+    return msgspec.structs.replace(stats, worker=worker, dataset=dataset)
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
@@ -57,6 +57,14 @@ class SystemClock:
         await asyncio.sleep(min(duration_s, MAX_TIMER_S))
         while (remaining_s := end_s - self.boottime_s()) > 0:
             await asyncio.sleep(min(remaining_s, MAX_TIMER_S))
+
+
+@contextlib.asynccontextmanager
+async def give_up_after(timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
+    """Cancel the `async with` block after `timeout_s`, and continue behind it. The result tells if it has `expired`."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s) as timeout:
+            yield timeout
 
 
 class Offload(Protocol):

@@ -19,14 +19,14 @@ Besides connecting them, this module handles the start (`bootstrap`) and the end
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from spikemesh import __version__
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.clock import Clock, Offload, run_in_thread
+from spikemesh.swarm.clock import Clock, Offload, give_up_after, run_in_thread
 from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
@@ -35,11 +35,12 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
 from spikemesh.swarm.roles.guest_validator import GuestValidator, Validation
+from spikemesh.swarm.roles.late_reset import reseal_on_reset
 from spikemesh.swarm.roles.sealer import Sealer
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
-from spikemesh.swarm.sync.catch_up import CatchUp
+from spikemesh.swarm.sync.catch_up import MIN_MERGED_PER_S, CatchUp
 from spikemesh.swarm.sync.downloader import Downloader
 from spikemesh.swarm.sync.gossip import GossipBackend, GossipConfig
 from spikemesh.swarm.sync.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
@@ -65,9 +66,6 @@ NON_MEMBER_TIMEOUT_S = 3.0
 
 It is short, so that a stalling non-member cannot delay an admin who has started the node to ban it.
 """
-
-MIN_MERGED_PER_S = 5_000_000
-"""The fewest parameters per second at which a peer is expected to merge an update."""
 
 GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
@@ -142,6 +140,7 @@ class Node:
         )
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
+        self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         if validation is not None and ledger.genesis.is_public:
             self.context.validator = GuestValidator(self.context, validation)
@@ -257,19 +256,19 @@ class Node:
         return len(reachable) + num_buckets
 
     async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:
-        """Adopt the newest manifest of these peers, and then exchange records with them."""
+        """Adopt the newest manifest of these peers, and then exchange records with them. Give up if they stall."""
         for _ in range(MAX_CATCH_UP_PASSES):
             known = (self.peers.get(address.id) for address in addresses)
             peers = [peer for peer in known if peer is not None]
             rank = self.ledger.records.rank
             members = [peer for peer in peers if self.peers.is_member(peer.address.id)]
             others = [peer for peer in peers if peer not in members]
-            async with _give_up_after(EXCHANGE_TIMEOUT_S):
+            async with give_up_after(EXCHANGE_TIMEOUT_S):
                 await asyncio.gather(*map(self.gossip.exchange, members))
             # A newcomer has no decisions yet, so the others may be members that it cannot recognize. It gives them the
             # full time if it has nobody else.
             depends_on_others = not members and self.admin is None
-            async with _give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
+            async with give_up_after(EXCHANGE_TIMEOUT_S if depends_on_others else NON_MEMBER_TIMEOUT_S):
                 await asyncio.gather(*map(self.gossip.exchange, others))
                 await self.admission.wait_for_pending()  # An exchange skips the records that another one is fetching.
             # Repeat if a peer has reported a newer manifest (a higher *rank*) than this pass began with. Anyone can
@@ -277,12 +276,17 @@ class Node:
             highest = max(self.catch_up.highest_offered, self.ledger.records.rank)
             if not any(peer.rank is not None and rank < peer.rank <= highest for peer in peers):
                 return
-            await self.catch_up.wait_until_idle()
+            if not await self.catch_up.wait_until_idle():
+                return
+
+    @property
+    def _fetch_timeout_s(self) -> float:
+        """How long a stopping node waits for one exchange of updates, which includes merging them."""
+        return EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
 
     async def wait_until_fetched(self) -> None:
         """Give a peer a limited time to download and merge what only this node has. Call this before exiting."""
-        timeout_s = EXCHANGE_TIMEOUT_S + self.ledger.num_coordinates // MIN_MERGED_PER_S
-        async with _give_up_after(timeout_s):
+        async with give_up_after(self._fetch_timeout_s):
             while not any(bucket.error is None for bucket in self.buckets):
                 members = self._drop_departed(self.find_members())
                 if not members or any(peer.set_digest == self.ledger.records.digest for peer in members):
@@ -297,20 +301,24 @@ class Node:
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
-        exchanges = [self.gossip.exchange(peer) for peer in self._drop_departed(self.find_members())]
         polls = [bucket.sync() for bucket in self.buckets]
-        await asyncio.gather(*exchanges, *polls)
+        await asyncio.gather(self._exchange_briefly(self._drop_departed(self.find_members())), *polls)
         self.is_training = False
         members = self._list_known_members() if wait_for_others else self.find_members()
         await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self._drop_departed(members)))
         if wait_for_others:
             while others := self._find_unfinished_members() + self.peers.list_untried():
                 await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
-                await asyncio.gather(*map(self.gossip.exchange, others))
+                await self._exchange_briefly(others)
                 await self.clock.sleep(GREET_GRACE_S)
         await self.wait_until_fetched()
         if wait_for_others:  # Stay for the next poll of a peer that has not seen this node's final state yet.
             await self.clock.sleep(3 * GREET_GRACE_S)
+
+    async def _exchange_briefly(self, peers: list[Peer]) -> None:
+        """Exchange records with these peers, but do not let one that stalls hold up the exit."""
+        async with give_up_after(self._fetch_timeout_s):
+            await asyncio.gather(*map(self.gossip.exchange, peers))
 
     def _list_known_members(self) -> list[Peer]:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]
@@ -383,10 +391,3 @@ class Node:
         num_updates = replica.records.num_visible
         text = f"{num_updates} updates, digest {digest[:12]}"
         self.events.emit(Notice.debug(Code.ACCUMULATOR_UPDATED, text, num_updates=num_updates, digest=digest))
-
-
-@contextlib.asynccontextmanager
-async def _give_up_after(timeout_s: float) -> AsyncIterator[None]:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            yield

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,7 +14,8 @@ import pytest
 import spikemesh
 from spikemesh.errors import ModerationError
 from spikemesh.notices import Code
-from spikemesh.run.admin.execution import STALE_S, Command
+from spikemesh.run.admin import mailbox
+from spikemesh.run.admin.execution import Command
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.ui.dashboard.state import StateReader
@@ -34,17 +34,21 @@ def folder(tmp_path: Path) -> RunFolder:
 
 
 def wait_for_request(folder: RunFolder) -> Path:
-    wait_until(lambda: any(folder.commands_path.glob("*.request")), lambda: "a request")
-    return next(folder.commands_path.glob("*.request"))
+    wait_until(lambda: any(folder.commands_path.glob("*/request")), lambda: "a request")
+    return next(folder.commands_path.glob("*/request"))
+
+
+def leave_file(folder: RunFolder, name: str, data: bytes) -> Path:
+    path = folder.commands_path / name
+    path.parent.mkdir(parents=True)
+    path.write_bytes(data)
+    return path
 
 
 @pytest.mark.long
 def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder) -> None:
-    folder.commands_path.mkdir()
-    for name, age_s in (("a.request", 2), ("b.request", -20), ("c.running", 2), ("d.reply", 2)):
-        path = folder.commands_path / name
-        path.write_bytes(msgspec.msgpack.encode(Command(action=AddInvite(name, bytes(32)))))
-        os.utime(path, (time.time() - age_s * STALE_S,) * 2)
+    for name in ("a/request", "b/running", "c/reply"):
+        leave_file(folder, name, msgspec.msgpack.encode(Command(action=AddInvite(name, bytes(32)))))
     with spikemesh.join(folder.path) as node:
         node.invite("alice")
         assert node.members().active_invites == ("default", "alice")
@@ -53,11 +57,22 @@ def test_files_of_killed_senders_are_deleted_and_not_executed(folder: RunFolder)
 
 @pytest.mark.long
 def test_unreadable_request_does_not_stop_the_node(folder: RunFolder) -> None:
-    folder.commands_path.mkdir()
-    (folder.commands_path / "0.request").write_bytes(b"\xc1 from another version")
-    with spikemesh.join(folder.path) as node:
+    request = leave_file(folder, "0/request", b"\xc1 from another version")
+    with folder_lock(request.parent), spikemesh.join(folder.path) as node:
         node.invite("alice")
-        assert (folder.commands_path / "0.reply").exists() and folder.is_running
+        assert request.with_name("reply").exists() and folder.is_running
+
+
+@pytest.mark.long
+def test_command_works_if_the_clock_differs_from_the_file_times(
+    folder: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with spikemesh.join(folder.path) as node:
+        real_time = time.time
+        for offset_s in (-3600, 3600):
+            monkeypatch.setattr(time, "time", lambda offset_s=offset_s: real_time() + offset_s)
+            node.invite(f"at {offset_s}")
+        assert len(node.members().active_invites) == 3
 
 
 @pytest.mark.long
@@ -73,9 +88,7 @@ def test_command_starts_the_node_if_it_stops_before_claiming_the_request(folder:
     with ThreadPoolExecutor(1) as thread:
         with folder_lock(folder.path):
             result = thread.submit(handle.invite, "alice")
-            request = wait_for_request(folder)
-            os.utime(request, (0, 0))
-            wait_until(lambda: request.stat().st_mtime > 0, lambda: "the sender to keep its request fresh")
+            wait_for_request(folder)
         result.result(HANG_S)
     assert handle.members().active_invites == ("default", "alice") and not any(folder.commands_path.iterdir())
 
@@ -85,7 +98,7 @@ def test_command_is_not_repeated_if_the_node_stops_while_executing_it(folder: Ru
     with ThreadPoolExecutor(1) as thread:
         with folder_lock(folder.path):
             result = thread.submit(handle.invite, "alice")
-            (request := wait_for_request(folder)).rename(request.with_suffix(".running"))
+            (request := wait_for_request(folder)).rename(request.with_name("running"))
         with pytest.raises(ModerationError, match="stopped while it was executing"):
             result.result(HANG_S)
     assert handle.members().active_invites == ("default",) and not any(folder.commands_path.iterdir())
@@ -98,19 +111,16 @@ def test_command_does_not_wait_forever_for_a_node_that_has_restarted(folder: Run
         patch.setattr(RunFolder, "is_running", True)
         result = thread.submit(spikemesh.open(folder.path).invite, "alice")
         request = wait_for_request(folder)
-        request.rename(request.with_suffix(".running"))
+        request.rename(request.with_name("running"))
         with spikemesh.join(folder.path), pytest.raises(ModerationError, match="whether it took effect"):
             result.result(HANG_S)
 
 
-@pytest.mark.long
-def test_command_does_not_wait_forever_for_a_dropped_request(folder: RunFolder) -> None:
-    """A request looks stale to the node after the machine was suspended, or after the clock has jumped."""
-    with ThreadPoolExecutor(1) as thread, folder_lock(folder.path):
-        result = thread.submit(spikemesh.open(folder.path).invite, "alice")
-        wait_for_request(folder).unlink()
-        with pytest.raises(ModerationError, match="whether it took effect"):
-            result.result(HANG_S)
+def test_command_is_withdrawn_if_the_node_never_claims_it(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mailbox, "CLAIM_TIMEOUT_S", 0.0)
+    with folder_lock(folder.path), pytest.raises(ModerationError):
+        spikemesh.open(folder.path).invite("alice")
+    assert not any(folder.commands_path.iterdir())
 
 
 @pytest.mark.long

@@ -127,8 +127,30 @@ def test_a_ban_asks_for_confirmation_if_no_other_sealer_responds(
     assert not read_records(admin.path).roster.banned
 
     assert f"this removes the sealer {BOB_KEY[:10]}" in run("admin", "ban", admin.path, BOB_KEY, "--yes")[1]
-    code, out, _ = run("admin", "ban", admin.path, peer_id(DESKTOP).hex())
+    code, out, _ = run("admin", "ban", admin.path, peer_id(DESKTOP).hex(), "--yes")
     assert code == 0 and "no other sealer" not in out
+
+
+def test_a_ban_by_the_only_sealer_says_whom_it_may_evict_and_asks(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = create_fake_run(tmp_path)
+    set_options(tmp_path, LOOPBACK)
+    add_update(folder, DESKTOP, make_delta(0))
+    key = peer_id(DESKTOP).hex()
+    with spikemesh.join(tmp_path, train=False) as admin:  # A node that starts later would wait for the peer.
+        invite = require_admin_key(folder.read_genesis()).derive_invite("default")
+        proofs = {peer_id(LAPTOP): make_proof(LAPTOP, invite, folder.read_run_id())}
+        folder.write_peers((PeerAddress(id=peer_id(LAPTOP)),), proofs)
+        preview = admin.ban(key, dry_run=True)
+        assert preview.may_be_outdated and preview.risks.keys() == {"outdated", "unseen members"}
+        assert preview.unpublished_keys == (peer_id(LAPTOP).hex(),)
+        assert all(risk in caplog.text for risk in preview.risks.values())
+
+        monkeypatch.setattr(sys, "stdin", io.StringIO())
+        code, out, _ = run("admin", "ban", tmp_path, key)
+        assert code == MODERATION_ERROR and not read_records(tmp_path).roster.banned
+        assert all(risk in out for risk in preview.risks.values()) and peer_id(LAPTOP).hex()[:10] in out
 
 
 def test_a_reset_needs_force_while_a_higher_one_has_not_arrived(admin: spikemesh.Run, run: Run) -> None:

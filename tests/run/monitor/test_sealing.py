@@ -25,6 +25,7 @@ from spikemesh.swarm.roles import sealer
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.gossip import GossipConfig
 from tests.run.monitor.test_announcer import make_statistics
+from tests.run.restore.keeping import make_disguised_erasure
 from tests.support.sealing import seal_tail
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update
@@ -222,6 +223,24 @@ def test_wrong_sum_names_its_signer() -> None:
         await watcher.wait(1)
         (warning,) = watcher.list_warnings()
         assert (warning.code, warning.level, warning.fields["key"]) == (Code.WRONG_SUM, "error", forger.id.hex())
+
+    run_in_mesh("gossip", scenario)
+
+
+@pytest.mark.parametrize("has_started", [True, False], ids=["online", "starting"])
+def test_admin_who_is_online_is_warned_of_a_sum_that_a_withheld_delta_hides(has_started: bool) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        forger = make_identity(1)
+        await mesh.decide(AddSealer(forger.id))
+        await mesh.publish(0)
+        watcher = Watcher(admin)
+        if not has_started:
+            admin.context.has_started.clear()
+        await admin.admission.change(admin.ledger.adopt, make_disguised_erasure(admin.ledger, forger))
+        await watcher.wait(1)
+        warnings = [(warning.code, warning.fields["key"]) for warning in watcher.list_warnings()]
+        assert warnings == ([(Code.SUM_UNCHECKED, forger.id.hex())] if has_started else [])
 
     run_in_mesh("gossip", scenario)
 

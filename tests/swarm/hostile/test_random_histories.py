@@ -15,7 +15,7 @@ SHORT_SEEDS = [*range(30), 811]
 """In history 811, only an admin who is no member has the reset that the other nodes must download from a bucket."""
 SITUATIONS = {
     *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),
-    *("absent admin", "stale admin", "stale sealer", "rival reset", "race", "return to the tail"),
+    *("absent admin", "stale admin", "stale sealer", "rival reset", "race", "return to the tail", "late reset"),
     *("dishonest seal", "reported sum", "seal by a removed sealer", "seal by a non-sealer"),
     *("equivocation", "guest", "outsider", "withheld delta", "withholding node"),
     *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
@@ -29,6 +29,7 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),
     "no sum is checked": ("ledger.pins._recompute", lambda *_: None),
     "a reset may have a wrong sum": ("roles.admin.check_reset", lambda *_, **__: None),
+    "no sealer reseals": ("roles.late_reset._draft_manifest", lambda *_: None),
     "no sealer seals unasked": ("roles.sealer.is_seal_due", lambda _: False),
     "the archive is empty": ("ledger.archive._find_start", lambda manifest, _: len(manifest.history)),
     "the archive has no limit": ("ledger.archive._find_start", lambda *_: 0),

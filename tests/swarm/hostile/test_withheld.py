@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerUnreachable
+from spikemesh.swarm.codec import PART_BYTES, GetBlob, GetPartHashes, Message
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER
@@ -70,6 +72,28 @@ def test_overdue_downloads_release_their_permits(tmp_path: Path) -> None:
             admission.cancel()
 
     run_in_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("withheld", [GetPartHashes, GetBlob])
+def test_peer_that_withholds_a_large_blob_is_slow_until_it_delivers_one(withheld: type[Message]) -> None:
+    blob = bytes(PART_BYTES + 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        node = await cluster.start(1)
+        peer = await cluster.start(ATTACKER, node)
+        peer.ledger.store.blobs.put_verified(blake3(blob).digest(), blob)
+        downloader = node.context.downloader
+        download = partial(downloader.download, blake3(blob).digest(), len(blob), [peer.transport.address])
+        serve = peer.handler
+        delay_replies(3600, withheld)(peer)
+        with pytest.raises(PeerUnreachable):
+            await download()
+        assert downloader.downlink.slow_peers == {peer.id}
+        peer.handler = serve
+        await download()
+        assert not downloader.downlink.slow_peers
+
+    run_in_cluster(None, scenario)
 
 
 def test_oldest_overdue_download_is_canceled_at_the_limit(tmp_path: Path) -> None:

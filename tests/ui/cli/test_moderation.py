@@ -169,11 +169,11 @@ def test_ticket_carries_the_chosen_invite(stopped: PoisonedRun, run: Run, monkey
 
 def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: PoisonedRun, run: Run) -> None:
     _, digest = poisoned.read_state()
-    code, out, _ = run("admin", "ban", poisoned.path, KEYS[DESKTOP][:6].upper())
+    code, out, _ = run("admin", "ban", poisoned.path, KEYS[DESKTOP][:6].upper(), "--yes")
     assert code == 0 and "revoked the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
     assert get_roles(poisoned.path) == ["member", "banned", "member"] and poisoned.read_state()[1] == digest
     assert spikemesh.open(poisoned.path).members().revoked_invites == ("alice",)
-    outcome = run_json(run, "admin", "ban", poisoned.path, "--invite", "alice")
+    outcome = run_json(run, "admin", "ban", poisoned.path, "--invite", "alice", "--yes")
     assert outcome["excluded_keys"] == [KEYS[LAPTOP]] and get_roles(poisoned.path) == ["revoked", "banned", "member"]
 
 
@@ -211,10 +211,10 @@ def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: Poi
     handle = spikemesh.open(poisoned.path)
     before = poisoned.read_state()
     preview = run_json(run, "admin", "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
-    assert poisoned.read_state() == before and not preview["is_signed"]
+    assert poisoned.read_state() == before and not preview["is_signed"] and preview["is_rollback"]
     code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
     assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
-    assert out.index("held-out loss:") < out.index("removed 2 updates")
+    assert out.index("evaluation loss:") < out.index("removed 2 updates")
     assert "NO OTHER NODE HAS IT YET" in out
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
     assert get_states(poisoned.path) == ["merged"] * 3 + ["rolled back"] * 2
@@ -425,3 +425,11 @@ def test_command_on_a_stopped_node_keeps_its_options_and_training_status(stopped
     config = folder.read_config()
     assert run("admin", "sync", stopped.path)[0] == 0 and folder.read_config() == config
     assert "merged model" in run("status", stopped.path)[1]
+
+
+def test_status_of_a_stopped_node_forgets_the_training_that_was_rolled_back(stopped: PoisonedRun) -> None:
+    handle = spikemesh.open(stopped.path)
+    handle.rollback(stopped.ids[1])
+    stats = handle.statistics()
+    assert stats.worker.round == 1 and stats.worker.state != "done" and stats.worker.held_out_loss is None
+    assert max(point.num_updates for point in stats.dataset.loss_curve_nats) <= 1

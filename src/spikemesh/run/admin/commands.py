@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import first_expected_error, require_extras
 from spikemesh.notices import Code, Notice
-from spikemesh.run.admin.execution import Command, Reply, execute, send_command
+from spikemesh.run.admin.execution import Command, Reply, execute
+from spikemesh.run.admin.mailbox import send_command
 from spikemesh.run.admin.outcome import Outcome
 from spikemesh.run.admin.preview import add_context, make_preview, undo_wrong_sum
 from spikemesh.run.config.parsing import check_invite_name
@@ -89,6 +90,7 @@ def moderate(
     return replace(
         add_context(reply.outcome, command, reply),
         pin=str(new_pins[-1].path) if new_pins else None,
+        unpublished_keys=preview.unpublished_keys,
         loss_before_nats=preview.loss_before_nats,
         loss_after_nats=preview.loss_after_nats,
     )
@@ -120,13 +122,16 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
+        # `execute` waits for this task, but only for a limited time.
+        connecting = group.create_task(connect_to_run(session, None, is_patient=True))
         try:
-            await connect_to_run(session, None, is_patient=True)
             reply = await execute(session.node, folder, command)
-            await session.node.wait_until_fetched()
+            if not command.precedes_decision:  # Otherwise, the node starts again in a moment to sign it.
+                await session.node.wait_until_fetched()
         finally:
             session.report_stop()
         session.save_peers()
+        connecting.cancel()
         running.cancel()
     return reply
 

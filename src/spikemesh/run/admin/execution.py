@@ -1,22 +1,15 @@
-"""Carry out an admin's command inside a node, and pass commands to a node that runs in another process.
+"""Carry out an admin's command inside a node.
 
 `execute` syncs with peers and buckets, signs a decision or a manifest, and waits until a member has it. A decision
 may contain a *history reset*, which removes updates or a sealer and replaces the manifest of every node.
 
-Only one process can open a node's store. A command for a running node therefore goes through the folder's `commands/`
-subfolder. The sender writes `ID.request`, the node claims it by renaming it to `ID.running`, and answers with
-`ID.reply`. Unlike a socket, this works across containers and network namespaces, and with paths of any length.
+Each step that involves peers has a time limit, because the peer that the command is meant to remove may stall it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import secrets
-import time
-from pathlib import Path
-from typing import NamedTuple, cast
 
 import msgspec
 
@@ -25,26 +18,22 @@ from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Accumulator, RecordSet, Replica
 from spikemesh.swarm.crdt.buffers import BufferFold
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.ledger.pins import SumCheck
-from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, MIN_MERGED_PER_S, PATIENT_GRACE_S, Node
+from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, PATIENT_GRACE_S, Node
 from spikemesh.swarm.roles.admin import Admin, Change
 from spikemesh.swarm.roles.sealer import refuse_if_damaged
+from spikemesh.swarm.sync.catch_up import MIN_MERGED_PER_S
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
-from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import discard, make_folder
-from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.units import quote_path
 
 POLL_S = 0.1
 MAX_DELIVERY_PAUSE_S = 1.0
-STALE_S = 60.0
-"""The sender keeps touching its request. A node ignores an older request, because its sender has been killed."""
 
 DELIVERY_TIMEOUT_S = 10.0
 """How long a command waits for a reachable member to adopt what it has signed. A history reset gets more time."""
@@ -53,7 +42,7 @@ DELIVERY_BYTES_PER_S = 1_000_000
 """The slowest upload for which a command waits until a member has downloaded the whole sum of a new history reset."""
 
 URGENT_SYNC_TIMEOUT_S = 15.0
-"""How long a command waits for new updates. The node has caught up once already, at its start."""
+"""How long a command waits for its peers, including the start of its node, and then again for its buckets."""
 
 SYNC_TIMEOUT_S = 1800.0
 """The same for a command that only syncs and seals."""
@@ -91,18 +80,22 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         peers: The addresses of this node and then of a few members, for a ticket.
-        reached_sealers: The keys of the sealers that were reachable after the sync.
+        reached_members: The keys of the members that were reachable after the sync.
+        num_reached_buckets: The number of buckets that were.
+        is_behind: Whether the sync ended before the node had caught up with them.
         sum_check: Whether the node had by then found a manifest whose sum is wrong, or had taken one on trust.
     """
 
     outcome: Outcome
     peers: tuple[PeerInfo, ...]
-    reached_sealers: tuple[bytes, ...]
+    reached_members: tuple[bytes, ...]
+    num_reached_buckets: int
+    is_behind: bool
     sum_check: SumCheck
 
 
 async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
-    """Carry out `command` on a node that has started.
+    """Carry out `command` on a node that is running, but may still be catching up.
 
     Raises:
         ModerationError: The decision cannot be carried out. Nothing was signed.
@@ -110,24 +103,31 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     if (command.is_decision or command.precedes_decision) and node.admin is None:
         raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
 
-    # Proceed after a timeout, so that a member cannot delay its own ban by stalling the sync.
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S):
-            await _greet_reported_sealers(node)
-            await _sync(node)
-            if command.should_seal:
-                await _validate_submissions(node)
+    timeout_s = SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S
+    async with give_up_after(timeout_s) as peer_timeout:
+        await node.context.has_started.wait()
+        await _greet_reported_sealers(node)
+        await _sync_with_members(node)
+    # The buckets have their own limit, so that a peer cannot keep the command from reading them.
+    async with give_up_after(timeout_s) as bucket_timeout:
+        await _sync_with_buckets(node)
+        if command.should_seal:
+            await _validate_submissions(node)
     refuse_if_damaged(node.ledger)
 
-    sealers = [node.peers.get(key) for key in node.ledger.roster.sealers]
-    reached_sealers = tuple(peer.address.id for peer in sealers if peer is not None and peer.is_reachable)
+    lacks_manifest = node.catch_up.highest_offered > node.ledger.records.rank
+    is_behind = peer_timeout.expired() or bucket_timeout.expired() or lacks_manifest
+    reached_members = tuple(peer.address.id for peer in node.find_members())
+    num_reached_buckets = sum(bucket.error is None for bucket in node.buckets)
     sum_check = node.ledger.sum_check
     outcome = await _sign_and_deliver(node, folder, command)
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
     return Reply(
         outcome=outcome,
         peers=tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])),
-        reached_sealers=reached_sealers,
+        reached_members=reached_members,
+        num_reached_buckets=num_reached_buckets,
+        is_behind=is_behind,
         sum_check=sum_check,
     )
 
@@ -158,9 +158,8 @@ async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> 
         for bucket in node.buckets:
             await bucket.upload_state()
     if command.should_seal:  # A node that runs only to seal may be the only one to repair a bucket.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SYNC_TIMEOUT_S):
-                await asyncio.gather(*(bucket.repair() for bucket in node.buckets))
+        async with give_up_after(SYNC_TIMEOUT_S):
+            await asyncio.gather(*(bucket.repair() for bucket in node.buckets))
     if is_signed:
         await _wait_for_delivery(node, compute_delivery_timeout_s(change))
     return msgspec.structs.replace(
@@ -183,12 +182,11 @@ def compute_delivery_timeout_s(change: Change) -> float:
 
 async def _wait_for_delivery(node: Node, timeout_s: float) -> None:
     pause_s = POLL_S
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            while not node.has_delivered() and node.find_members():
-                await _sync_with_members(node)
-                await node.clock.sleep(pause_s)
-                pause_s = min(MAX_DELIVERY_PAUSE_S, 2 * pause_s)
+    async with give_up_after(timeout_s):
+        while not node.has_delivered() and node.find_members():
+            await _sync_with_members(node)
+            await node.clock.sleep(pause_s)
+            pause_s = min(MAX_DELIVERY_PAUSE_S, 2 * pause_s)
 
 
 async def _decide(node: Node, admin: Admin, folder: RunFolder, command: Command) -> Change:
@@ -216,8 +214,7 @@ async def _sync_with_members(node: Node) -> None:
     await node.sync_with([peer.address for peer in members[:NUM_SYNC_PEERS]])
 
 
-async def _sync(node: Node) -> None:
-    await _sync_with_members(node)
+async def _sync_with_buckets(node: Node) -> None:
     for bucket in node.buckets:
         await bucket.sync(upload_all=node.context.is_member or node.admin is not None)
 
@@ -229,84 +226,4 @@ async def _validate_submissions(node: Node) -> None:
         if validator is None or not node.buckets or not validator.num_queued:
             return
         await validator.wait_until_idle()
-        await _sync(node)
-
-
-async def serve_commands(node: Node, folder: RunFolder) -> None:
-    """Execute the commands that other processes leave in the node's folder. Run until canceled."""
-    for path in folder.commands_path.glob("*.running"):  # The node has stopped while executing these.
-        discard(path)
-    async with asyncio.TaskGroup() as group:  # Each command has its own task, so that a sync cannot delay a ban.
-        while True:
-            for path in sorted(folder.commands_path.glob("*")):
-                if path.suffix == ".running":  # Its sender waits for as long as it exists.
-                    continue
-                with contextlib.suppress(FileNotFoundError):  # The sender has withdrawn its request or has the reply.
-                    if abs(time.time() - path.stat().st_mtime) > STALE_S:
-                        path.unlink()
-                    elif path.suffix == ".request":
-                        running = path.rename(path.with_suffix(".running"))
-                        group.create_task(_answer(node, folder, running, running.read_bytes()))
-            await node.clock.sleep(2 * POLL_S)
-
-
-class _Refusal(NamedTuple):
-    """The error of a command, on its way to the process that sent the command."""
-
-    problem: str
-    hint: str = ""
-
-
-async def _answer(node: Node, folder: RunFolder, running: Path, request: bytes) -> None:
-    reply: Reply | _Refusal
-    try:
-        reply = await execute(node, folder, msgspec.msgpack.decode(request, type=Command))
-    except ModerationError as error:
-        reply = _Refusal(error.problem, error.hint)
-    except msgspec.DecodeError as error:
-        reply = _Refusal(str(error))
-    write_file_atomic(running.with_suffix(".reply"), msgspec.msgpack.encode(reply, enc_hook=str))
-    running.unlink(missing_ok=True)
-
-
-def send_command(folder: RunFolder, command: Command) -> Reply | None:
-    """Have the running node execute `command`. Return None if no node is running, or if it stops without starting it.
-
-    Raises:
-        ModerationError: The node refused the command, or stopped while executing it.
-    """
-    if not folder.is_running:
-        return None
-    request = folder.commands_path / f"{secrets.token_hex(8)}.request"
-    running = request.with_suffix(".running")
-    reply = request.with_suffix(".reply")
-    with os_errors("writing", request):
-        make_folder(request.parent)
-        write_file_atomic(request, msgspec.msgpack.encode(command))
-        try:
-            while folder.is_running and (_touch(request) or running.exists()):
-                time.sleep(POLL_S)
-            if reply.exists():
-                result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | _Refusal)
-                if isinstance(result, _Refusal):
-                    raise ModerationError(result.problem, hint=result.hint)
-                return cast("Reply", result)
-            if request.exists():
-                return None
-            raise ModerationError(
-                "the node stopped while it was executing the command, or this process was suspended meanwhile.",
-                hint=f"Check whether it took effect with `spikemesh admin log {quote_path(folder.path)}`, or check "
-                f"the members with `spikemesh admin members {quote_path(folder.path)}`.",
-            )
-        finally:
-            for path in (request, running, reply):
-                path.unlink(missing_ok=True)
-
-
-def _touch(path: Path) -> bool:
-    """Keep a request fresh. Return False if the node has claimed it, or has dropped it as stale."""
-    try:
-        os.utime(path)
-    except FileNotFoundError:
-        return False
-    return True
+        await _sync_with_buckets(node)

@@ -52,7 +52,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
         loss_source: Who measured the change: the "worker", who may lie, a "sealer", or "this node" just now.
-        loss_nats: The held-out loss just after this update, if this node has measured it.
+        loss_nats: The evaluation loss just after this update, if this node has measured it.
     """
 
     id: str
@@ -190,7 +190,7 @@ def read_log(
         raise ModelMismatch("only your own code can measure the loss of this run's model.")
     evaluate = make_evaluator(merged.genesis, folder.read_config())
     newest_first = [record for record, removal in reversed(listed) if removal is None]
-    progress.begin("measuring the held-out loss", len(newest_first), "updates")
+    progress.begin("measuring the evaluation loss", len(newest_first), "updates")
     loss_with = to_finite(evaluate(merged.theta))
     for record in newest_first:
         try:

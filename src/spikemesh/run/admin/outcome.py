@@ -9,10 +9,13 @@ its updates.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
 from spikemesh.swarm.crdt import RecordSet
+
+Risk = Literal["outdated", "unseen members", "later training"]
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,11 +25,14 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         is_signed: Whether a decision or a manifest was signed. It is False for a preview.
         is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
         has_reset: Whether the decision has a history reset, which replaces the manifest of every node.
+        is_rollback: Whether that reset is a rollback or a return to a restore point.
         num_decisions: The number of decisions that the admin has signed, as far as this node knows.
         reset_number: The number of the reset that the run continues from.
         num_reached: The number of reachable peers and buckets.
         num_other_sealers: The number of sealers afterward, without this node.
-        num_reached_sealers: How many of those responded. If none did, this node's state may be outdated.
+        num_reached_sealers: How many of those responded.
+        num_reached_members: The number of buckets and members that responded, without those that the command removes.
+        is_behind: Whether this node stopped waiting for them before it had caught up.
         newest_update_s: The Unix time at which the newest update that this node knew was signed, if there is one.
         num_updates: The number of updates in the model afterward.
         removed_updates: The ids of the updates that the command removed from the model.
@@ -40,24 +46,28 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         pin: The path at which this node has pinned the model from before the command, if it has.
         revoked_invites: The names of the invites that it revoked.
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
+        unpublished_keys: Further keys that lost it. They are peers of this node that have not published an update.
         kept_keys: The keys that stay members although it revoked their invite.
         sealers: The keys of all sealers afterward.
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
-        loss_before_nats: The held-out loss with the removed updates. None if none are removed, or without an evaluator.
-        loss_after_nats: The held-out loss without them.
+        loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
+        loss_after_nats: The evaluation loss without them.
         ticket: The ticket of a new invite. It is a secret.
     """
 
     is_signed: bool = False
     is_delivered: bool = False
     has_reset: bool = False
+    is_rollback: bool = False
     num_decisions: int
     reset_number: int
     num_reached: int = 0
     num_other_sealers: int = 0
     num_reached_sealers: int = 0
+    num_reached_members: int = 0
+    is_behind: bool = False
     newest_update_s: int | None = None
     num_updates: int
     removed_updates: tuple[str, ...] = ()
@@ -70,6 +80,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     pin: str | None = None
     revoked_invites: tuple[str, ...] = ()
     excluded_keys: tuple[str, ...] = ()
+    unpublished_keys: tuple[str, ...] = ()
     kept_keys: tuple[str, ...] = ()
     sealers: tuple[str, ...] = ()
     unseen_sealers: tuple[str, ...] = ()
@@ -81,8 +92,36 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_outdated(self) -> bool:
-        """Whether there are other sealers, and none of them responded."""
-        return self.num_other_sealers > 0 and self.num_reached_sealers == 0
+        """Whether this node is behind, has reached nobody, or has reached none of the other sealers."""
+        lacks_sealer = self.num_other_sealers > 0 and self.num_reached_sealers == 0
+        return self.is_behind or self.num_reached_members == 0 or lacks_sealer
+
+    @property
+    def risks(self) -> dict[Risk, str]:
+        """What the command may cost honest members besides what the other fields list, each with a sentence."""
+        risks: dict[Risk, str] = {}
+        if self.may_be_outdated and (self.has_reset or self.revoked_invites):
+            risks["outdated"] = f"{self._explain_outdated()}, so this node may be out of date"
+        if self.revoked_invites:
+            risks["unseen members"] = (
+                "whoever has a ticket with the revoked invite and is not listed as staying loses membership, even if "
+                "this node has never heard of them. Their unsealed updates are discarded unless this node has them"
+            )
+        if self.is_rollback:
+            risks["later training"] = (
+                "all training that this node has not seen is discarded too, up to the moment at which the others "
+                "receive this decision"
+            )
+        elif self.has_reset and self.may_be_outdated:
+            risks["later training"] = (
+                "training that this node has not seen may be discarded, if no other sealer can seal it again"
+            )
+        return risks
+
+    def _explain_outdated(self) -> str:
+        if self.is_behind:
+            return "catching up has not finished (`spikemesh admin sync FOLDER` waits longer)"
+        return "no other sealer responded" if self.num_other_sealers else "no other member responded"
 
 
 def compare(before: RecordSet, after: RecordSet) -> Outcome:
@@ -104,6 +143,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     return Outcome(
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
+        is_rollback=after.manifest.body.rollback_id != before.manifest.body.rollback_id,
         num_decisions=len(new.decisions) - 1,  # Nobody signed the first decision, which names the founder.
         reset_number=after.manifest.body.reset.number,
         newest_update_s=_find_newest_time_s(before),

@@ -1,7 +1,7 @@
 """Work out what a command would do, from the node's folder and before anything is signed.
 
 `commands.moderate` shows the result of `make_preview` to the admin for confirmation. It applies an unsigned draft of
-the decision to the node's records, and measures the held-out loss before and after if the model would change.
+the decision to the node's records, and measures the loss before and after if the model would change.
 
 Before that, `undo_wrong_sum` may extend the command. A sealer can sign a *wrong sum*, a model that is not the sum of
 its updates. Removing that sealer would not repair the model, so the command also returns to a *restore point*, a file
@@ -94,18 +94,33 @@ def make_preview(
         preview = _add_restore_losses(preview, folder, model, point)
     elif command.action is not None and preview.removed_updates:
         preview = _preview_removal(folder, model, command.action)
-    return add_context(preview, command, synced)
+    unpublished_keys = _list_unpublished_keys(folder, records, draft.records, preview)
+    return add_context(replace(preview, unpublished_keys=unpublished_keys), command, synced)
+
+
+def _list_unpublished_keys(folder: RunFolder, before: RecordSet, after: RecordSet, preview: Outcome) -> tuple[str, ...]:
+    """Return the peers that lose their membership, and that only their greetings have shown to hold the invite."""
+    keys = []
+    for key, proof in folder.read_peer_proofs().items():
+        is_evicted = before.roster.is_member(key, proof) and not after.roster.is_member(key, proof)
+        if is_evicted and key.hex() not in preview.excluded_keys:
+            keys.append(key.hex())
+    return tuple(sorted(keys))
 
 
 def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     """Add where the command returns to, whom the node has reached, and what it knew about the sum."""
     wrong = reply.sum_check.wrong
     other_sealers = set(outcome.sealers) - {reply.peers[0].id.hex()}
+    # A peer that the command throws out may have hidden what it knows.
+    reached = {key.hex() for key in reply.reached_members}.difference(outcome.excluded_keys, outcome.removed_sealers)
     return replace(
         outcome,
         num_reached=reply.outcome.num_reached,
         num_other_sealers=len(other_sealers),
-        num_reached_sealers=sum(key.hex() in other_sealers for key in reply.reached_sealers),
+        num_reached_sealers=len(reached & other_sealers),
+        num_reached_members=len(reached) + reply.num_reached_buckets,
+        is_behind=reply.is_behind,
         restore_point=command.restore_point,
         to_initial_weights=command.to_initial_weights,
         wrong_sum_signer=None if wrong is None else wrong.signer.hex(),
@@ -114,7 +129,7 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
 
 
 def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -> Outcome:
-    """Describe an action that subtracts updates, with the held-out loss before and after it."""
+    """Describe an action that subtracts updates, with the evaluation loss before and after it."""
     merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
     after = decide(merged.records, action).records
     removed = [record.body for record in merged.records.iter_gained(after)]
@@ -135,7 +150,7 @@ def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -
 
 
 def _add_restore_losses(preview: Outcome, folder: RunFolder, model: ModelFunctions, point: Path | None) -> Outcome:
-    """Add the held-out loss of the current model and of a restore point. None stands for the initial weights."""
+    """Add the evaluation loss of the current model and of a restore point. None stands for the initial weights."""
     genesis = folder.read_genesis()
     evaluate = _find_evaluator(folder, model, genesis)
     if evaluate is None:
@@ -155,5 +170,5 @@ def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) 
     try:
         return make_evaluator(genesis, folder.read_config())
     except (DataError, InvalidData) as error:
-        logging.getLogger(__name__).warning("cannot measure the held-out loss: %s", error)
+        logging.getLogger(__name__).warning("cannot measure the evaluation loss: %s", error)
         return None

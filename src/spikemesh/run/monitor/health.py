@@ -40,7 +40,7 @@ LONG_RUN_BYTES = 1_000_000_000
 A shorter run would end long before the updates of an outage could fill anybody's budget.
 """
 
-CONCERNS_EVERYBODY = frozenset({Code.WRONG_SUM, Code.RESET_PENDING})
+CONCERNS_EVERYBODY = frozenset({Code.WRONG_SUM, Code.SUM_UNCHECKED, Code.RESET_PENDING})
 """The problems for the admin that also put each member's model or training at risk."""
 
 ADD_SEALER = "`spikemesh admin sealer FOLDER KEY`"
@@ -252,6 +252,15 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
             hint=f"The admin should remove the sealer at fault with {REMOVE_SEALER}, or return to an earlier restore "
             f"point with {ROLLBACK}.",
             key=sealing.wrong_sum_signer,
+        )
+    elif sealing.unchecked_sum_signer:
+        yield Notice.warning(
+            Code.SUM_UNCHECKED,
+            f"the key {sealing.unchecked_sum_signer[:ID_DIGITS]} has signed a model that this node could not check, "
+            "because it lacks some of the updates. That is normal after losing contact, but can also hide a forgery",
+            hint="Compare the model with this node's pinned restore points, using `spikemesh eval`. If it is damaged, "
+            "the admin should run `spikemesh admin sealer FOLDER KEY --remove --restore POINT`.",
+            key=sealing.unchecked_sum_signer,
         )
     if sealing.has_other_members and not sealing.contacts:  # Rival decisions can remove all sealers.
         text = "this run has no sealer, so training will pause when the disk budget is full"

@@ -16,6 +16,7 @@ from itertools import islice
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.monitor.audit import audit
 from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
+from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import compute_turn_s, is_seal_due
 
@@ -24,6 +25,9 @@ QUIET_S = 180.0
 """A node greets the sealers after this long without a sign of life, plus up to two minutes that depend on its key."""
 
 MAX_FINDINGS = 16
+
+UNCHECKED_REPORT_S = 24 * 3600.0
+"""How long a node reports a sum that it could not check. The cause is often harmless, so the report must end itself."""
 
 
 class SealingMonitor:
@@ -43,7 +47,26 @@ class SealingMonitor:
         self._pending_since_s = now_s  # Since when a removal by the admin has been waiting for its manifest.
         self._audited: tuple[bytes, bytes] | None = None
         self._findings: tuple[AuditFinding, ...] = ()
+        self._unchecked_signer = b""
+        self._unchecked_since_s = now_s
         self._start_measuring_tail()
+        node.admission.switch_listeners.append(self._note_unchecked_sum)
+
+    def _note_unchecked_sum(self, old: RecordSet, new: RecordSet) -> None:
+        """Remember the signer of a sum that the node could not check, because one withheld delta can hide a forgery.
+
+        A starting node has been away, and expects to lack deltas. Other members lack them whenever their laptops wake
+        up, so only the sealers and the admin's node take note.
+        """
+        node = self._node
+        manifest = new.manifest.body
+        is_unchecked = new.manifest is not old.manifest and node.ledger.sum_check.num_unchecked == manifest.num_updates
+        if manifest.rollback_id != old.manifest.body.rollback_id:  # The admin has acted.
+            self._unchecked_signer = b""
+        is_watching = node.context.has_started.is_set() and (node.context.is_sealer or node.admin is not None)
+        if is_unchecked and is_watching and manifest.signer != new.roster.admin:
+            self._unchecked_signer = manifest.signer
+            self._unchecked_since_s = node.clock.monotonic_s()
 
     def _start_measuring_tail(self) -> None:
         self._tail_start_s = self._node.clock.monotonic_s()
@@ -118,6 +141,7 @@ class SealingMonitor:
         sealers = ledger.records.sealers_in_turn
         now_s = node.clock.monotonic_s()
         wrong = ledger.sum_check.wrong
+        is_unchecked_recent = now_s - self._unchecked_since_s < UNCHECKED_REPORT_S
         return SealingStatistics(
             contacts=tuple(self._describe_contact(key, now_s) for key in sealers),
             has_other_members=self._has_other_members(),
@@ -132,6 +156,7 @@ class SealingMonitor:
             findings=self._findings,
             reset_pending_s=now_s - self._pending_since_s,
             wrong_sum_signer="" if wrong is None else wrong.signer.hex(),
+            unchecked_sum_signer=self._unchecked_signer.hex() if is_unchecked_recent else "",
         )
 
     def _describe_contact(self, key: bytes, now_s: float) -> SealerContact:

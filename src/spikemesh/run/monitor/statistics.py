@@ -194,6 +194,8 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """For how long this node has known of a higher history reset than that of its manifest."""
     wrong_sum_signer: str = ""
     """The key that has signed a model that is not the sum of its updates, if this node has found one."""
+    unchecked_sum_signer: str = ""
+    """The sealer whose sum this running node has recently had to take on trust, if it is a sealer or the admin's."""
 
 
 class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):

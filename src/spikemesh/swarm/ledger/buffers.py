@@ -98,7 +98,7 @@ class StoredBuffers:
         # A blend cannot be undone as an addition can, so fold these buffers anew from the newest updates that remain.
         if tainted:
             newest = []
-            for entry in manifest.iter_backward(stop=old.body.num_updates):
+            for entry in manifest.iter_backward(stop=min(old.body.num_updates, manifest.body.num_updates)):
                 if entry.removal is None:
                     newest.append(entry.record)
                 if len(newest) == REFOLDED_UPDATES:

@@ -16,6 +16,8 @@ manifest. See docs/design/membership.md.
 
 A source can still waste the node's time, by offering a manifest and then withholding its data. Members and buckets are
 *trusted* not to do that. Anyone else can make up any number of keys, so their offers come last and can be interrupted.
+So do the manifests of a sealer that the admin has removed. A trusted source can stall too, so whoever waits for a
+download does so only while data keeps arriving.
 
 A second task recomputes the node's own sum when a member reports the same records but another sum.
 """
@@ -31,7 +33,7 @@ from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.clock import Clock, Offload
+from spikemesh.swarm.clock import Clock, Offload, give_up_after
 from spikemesh.swarm.codec import PackedDelta, decode_manifest
 from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
 from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
@@ -40,7 +42,9 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.downloader import Downloader, Source, describe_source
 from spikemesh.swarm.sync.peers import PeerTable
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S
 from spikemesh.swarm.transport import PeerAddress
+from spikemesh.utils.files.scratch import Blob
 from spikemesh.utils.units import format_bytes
 
 Item = TypeVar("Item")
@@ -54,6 +58,12 @@ MAX_CANDIDATES = 4
 MAX_SOURCES = 4
 """Number of peers and buckets that are remembered as having a manifest."""
 
+MIN_MERGED_PER_S = 5_000_000
+"""The fewest parameters per second at which a node is expected to merge an update."""
+
+STALL_S = 30.0
+"""How long to wait for a download that delivers nothing, in addition to the time for merging."""
+
 RETRY_S = 1.0
 RECOMPUTE_PAUSE_S = 3600.0
 """Shortest time between two recomputations, so that a peer cannot keep this node busy with false digests."""
@@ -64,6 +74,13 @@ class _Candidate(NamedTuple):
 
     signed: SignedManifest
     sources: list[Source]
+
+
+class _Download(NamedTuple):
+    """The candidate that is being downloaded, and the task that does it."""
+
+    candidate: _Candidate
+    task: asyncio.Future[Manifest]
 
 
 class CatchUp:
@@ -93,8 +110,11 @@ class CatchUp:
         self._is_idle.set()
         self._lock = asyncio.Lock()
         """Held during an adoption, because the ledger protects the blobs of only one download at a time."""
-        self._untrusted_download: asyncio.Future[Manifest] | None = None
-        """The running download, if only non-members have offered its manifest."""
+        self._running: _Download | None = None
+        self._largest_manifest_bytes = 0
+        self._num_downloaded_bytes = 0
+        self.reseal: Callable[[Manifest, Sequence[Source]], Awaitable[bool]] | None = None
+        """Called before a manifest's chunks are fetched. It returns True if it has adopted a higher one instead."""
         self.highest_offered = ledger.records.rank
         """The highest rank of a manifest whose signature this node has verified. A higher one is only a claim."""
         self.started_from_snapshot = False
@@ -102,7 +122,7 @@ class CatchUp:
     @property
     def is_busy(self) -> bool:
         """Whether a higher manifest that a member or a bucket has offered is being downloaded."""
-        return self._has_trusted_candidate() or (self._lock.locked() and self._untrusted_download is None)
+        return self._has_trusted_candidate() or (self._lock.locked() and not self._is_download_untrusted())
 
     async def verify(self, wire: bytes) -> SignedManifest:
         """Decode a received manifest. Raise `InvalidData` unless it is valid under the decisions that this node has."""
@@ -118,14 +138,14 @@ class CatchUp:
         self.highest_offered = max(self.highest_offered, signed.rank)
         if not self._ledger.can_adopt(signed):
             return
-        if self._is_trusted(source):
+        if self._is_trusted_offer(_Candidate(signed, [source])):
             self._interrupt_untrusted_download()
 
         # Remember the source. Trusted ones come first, so the first source tells whether a candidate has any.
-        candidate = self._candidates.setdefault(signed.id, _Candidate(signed, []))
-        newest_first = dict.fromkeys((source, *candidate.sources))
+        sources = self._candidates.setdefault(signed.id, _Candidate(signed, [])).sources
+        newest_first = dict.fromkeys((source, *sources))
         trusted_first = sorted(newest_first, key=self._is_trusted, reverse=True)
-        candidate.sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
+        sources[:] = trusted_first[:MAX_SOURCES]  # In place, so that a running adoption sees the change.
 
         # Forget the least promising candidates, so that offers cannot fill this node's memory.
         for dropped in self._rank_candidates()[MAX_CANDIDATES:]:
@@ -137,9 +157,28 @@ class CatchUp:
         """Schedule a recomputation, because a peer has the same records as this node but a different accumulator."""
         self._has_mismatch.set()
 
-    async def wait_until_idle(self) -> None:
-        """Wait until the manifests offered so far have been adopted, or until all offered ones have failed."""
-        await self._is_idle.wait()
+    async def wait_until_idle(self) -> bool:
+        """Wait until the manifests offered so far have been adopted or have failed. Return False if they stall."""
+        return await self._wait_unless_stalled(self._is_idle.wait)
+
+    async def _wait_unless_stalled(self, wait: Callable[[], Awaitable[object]]) -> bool:
+        """Await `wait()`, and return False if the downloads fall behind first. They continue in the background.
+
+        No fixed limit would suit both a large model and a peer that withholds its data. Each downloaded byte therefore
+        extends the wait, by twice its time on the slowest supported link. A sealer could supply new manifests forever,
+        so only the bytes of two manifests count.
+        """
+        start_bytes = self._num_downloaded_bytes
+        counted_bytes = 0
+        timeout_s = STALL_S + self._ledger.num_coordinates // MIN_MERGED_PER_S
+        while timeout_s > 0:
+            async with give_up_after(timeout_s):
+                await wait()
+                return True
+            total_bytes = min(self._num_downloaded_bytes - start_bytes, 2 * self._largest_manifest_bytes)
+            timeout_s = 2 * (total_bytes - counted_bytes) / MIN_BYTES_PER_S
+            counted_bytes = total_bytes
+        return False
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -152,8 +191,9 @@ class CatchUp:
             await self._has_candidates.wait()
             self._has_candidates.clear()
             has_failed = False
-            for signed, sources in self._rank_candidates():
-                was_trusted = self._is_trusted(sources[0])
+            for candidate in self._rank_candidates():
+                signed, sources = candidate
+                was_trusted = self._is_trusted_offer(candidate)
                 if not was_trusted and self._has_trusted_candidate():
                     # A trusted source has made an offer since this pass began. Start over, so that it comes first.
                     has_failed = True
@@ -163,11 +203,11 @@ class CatchUp:
 
                 # Forget the candidate even after a failure, because a peer that still has it will offer it again. The
                 # exception is one that has just gained a trusted source, whose offer is what interrupted the download.
-                has_become_trusted = not was_trusted and self._is_trusted(sources[0])
+                has_become_trusted = not was_trusted and self._is_trusted_offer(candidate)
                 if is_adopted or not has_become_trusted:
                     self._candidates.pop(signed.id, None)
 
-            # Being idle cannot mean having no candidates, or `wait_until_idle` might never return: a slow node may
+            # Being idle cannot mean having no candidates, because a slow node may
             # always have a newer manifest waiting, and non-members can always offer theirs again.
             if has_failed and self._has_trusted_candidate():
                 self._has_candidates.set()
@@ -190,67 +230,82 @@ class CatchUp:
             await self._clock.sleep(RECOMPUTE_PAUSE_S)
 
     def _rank_candidates(self) -> list[_Candidate]:
-        """Return the candidates, highest rank first, but those that only non-members offer last.
+        """Return the candidates, highest rank first, but the untrusted ones last.
 
         A banned node could otherwise delay the manifest that removes its updates, by offering a higher one and
         stalling.
         """
 
         def compute_priority(candidate: _Candidate) -> tuple[bool, Rank]:
-            is_trusted = self._is_trusted(candidate.sources[0])
-            return is_trusted, candidate.signed.rank
+            return self._is_trusted_offer(candidate), candidate.signed.rank
 
         return sorted(self._candidates.values(), key=compute_priority, reverse=True)
 
     def _has_trusted_candidate(self) -> bool:
-        return any(self._is_trusted(sources[0]) for _, sources in self._candidates.values())
+        return any(map(self._is_trusted_offer, self._candidates.values()))
+
+    def _is_download_untrusted(self) -> bool:
+        return self._running is not None and not self._is_trusted_offer(self._running.candidate)
 
     def _interrupt_untrusted_download(self) -> None:
-        """Stop a download from non-members, who could send their data as slowly as they like. Its chunks are kept."""
-        if self._untrusted_download is not None:
-            self._untrusted_download.cancel()
-            self._untrusted_download = None
+        """Stop an untrusted download, whose source could be as slow as it likes. Its chunks are kept."""
+        if self._running is not None and self._is_download_untrusted():
+            self._running.task.cancel()
+
+    def _is_trusted_offer(self, candidate: _Candidate) -> bool:
+        """Return whether a bucket or a member has the manifest, and the admin has not removed its signer since.
+
+        A removed sealer may still be a member, and could otherwise hold up the manifest that removes it.
+        """
+        is_removed = candidate.signed.body.signer in self._ledger.roster.removed_sealers
+        return not is_removed and self._is_trusted(candidate.sources[0])
 
     def _is_trusted(self, source: Source) -> bool:
         """Return whether `source` is a bucket or a member."""
         return not isinstance(source, PeerAddress) or self._peers.is_member(source.id)
 
-    async def adopt(self, signed: SignedManifest, sources: Sequence[Source]) -> bool:
+    async def adopt(self, signed: SignedManifest, sources: list[Source]) -> bool:
         """Adopt a verified manifest, unless the current one ranks higher. Return False if data is unavailable."""
-        is_trusted = self._is_trusted(sources[0])
-        if is_trusted and self._ledger.can_adopt(signed):
+        candidate = _Candidate(signed, sources)
+        if self._is_trusted_offer(candidate) and self._ledger.can_adopt(signed):
             self._interrupt_untrusted_download()
-        async with self._lock:
-            try:
-                if self._ledger.can_adopt(signed):
-                    manifest = await self._download_interruptibly(signed, sources, is_trusted=is_trusted)
-                    if manifest is None:
-                        return False
-                    await self._admission.change(self._ledger.adopt, manifest)
-            except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
-                action = "catch up with the newest manifest yet"
-                self._events.emit(Notice.failure(Code.CATCH_UP_FAILED, action, error, peer=describe_source(sources[0])))
-                # The downloaded blobs are kept for the next attempt, unless a higher manifest has been adopted in the
-                # meantime.
-                await self._admission.change(self._ledger.collect_garbage, signed.blobs)
-                return False
+        if not await self._wait_unless_stalled(self._lock.acquire):
+            return False
+        try:
+            if self._ledger.can_adopt(signed):
+                manifest = await self._download_interruptibly(candidate)
+                if manifest is None:
+                    return False
+                await self._admission.change(self._ledger.adopt, manifest)
+        except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
+            action = "catch up with the newest manifest yet"
+            self._events.emit(Notice.failure(Code.CATCH_UP_FAILED, action, error, peer=describe_source(sources[0])))
+            # The downloaded blobs are kept for the next attempt, unless a higher manifest has been adopted meanwhile.
+            await self._admission.change(self._ledger.collect_garbage, signed.blobs)
+            return False
+        finally:
+            self._lock.release()
         return True
 
-    async def _download_interruptibly(
-        self, signed: SignedManifest, sources: Sequence[Source], *, is_trusted: bool
-    ) -> Manifest | None:
+    async def _download_interruptibly(self, candidate: _Candidate) -> Manifest | None:
         """Store everything that a manifest needs. Return None if a trusted source's offer has interrupted that."""
-        if is_trusted:
-            return await self._download(signed, sources)
+        self._largest_manifest_bytes = max(self._largest_manifest_bytes, sum(candidate.signed.blobs.values()))
         # A task of its own can be canceled without canceling the caller.
-        download = asyncio.ensure_future(self._download(signed, sources))
-        self._untrusted_download = download
+        task = asyncio.ensure_future(self._download(candidate.signed, candidate.sources))
+        self._running = _Download(candidate, task)
         try:
-            await asyncio.wait([download])
+            await asyncio.wait([task])
         finally:
-            self._interrupt_untrusted_download()
-            await asyncio.gather(download, return_exceptions=True)
-        return None if download.cancelled() else download.result()
+            self._running = None
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        return None if task.cancelled() else task.result()
+
+    async def download(self, digest: bytes, num_bytes: int, sources: Sequence[Source]) -> Blob:
+        """Download a blob for the manifest that is being adopted, and count that as progress."""
+        blob = await self._downloader.download(digest, num_bytes, sources)
+        self._num_downloaded_bytes += num_bytes
+        return blob
 
     async def _download(self, signed: SignedManifest, sources: Sequence[Source]) -> Manifest:
         """Store the pages, the buffers and the chunks of a manifest, and return it together with its history."""
@@ -284,11 +339,11 @@ class CatchUp:
 
     async def _fetch_unless_stored(self, ref: BlobRef, sources: Sequence[Source]) -> None:
         if await self._offload(self._ledger.sums.read_blob, ref.hash) is None:
-            data = await self._downloader.download(ref.hash, ref.num_bytes, sources)
+            data = await self.download(ref.hash, ref.num_bytes, sources)
             await self._offload(self._ledger.store.blobs.put_verified, ref.hash, data)
 
     async def _get_chunks(self, manifest: Manifest, sources: Sequence[Source]) -> None:
-        """Store every chunk of the manifest's sealed accumulator."""
+        """Store every chunk of the manifest's sealed accumulator, unless `reseal` replaces the manifest."""
         ledger = self._ledger
         interrupted = ledger.staging.manifest
         current = ledger.manifest
@@ -300,6 +355,8 @@ class CatchUp:
             with contextlib.suppress(BlobMissing, StoreCorrupt):
                 await self._resume(interrupted, manifest, sources)
         await self._admission.change(ledger.staging.stage, manifest)
+        if self.reseal is not None and await self.reseal(manifest, sources):
+            return
 
         # 2. Compute chunks from those of the current manifest. A node that is up to date has all the deltas for this,
         # and so downloads nothing.
@@ -364,7 +421,7 @@ class CatchUp:
         async def load(term: Term) -> None:
             body, weight = term
             stored = await self._offload(ledger.sums.read_blob, body.delta_hash)
-            blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources)
+            blob = stored or await self.download(body.delta_hash, body.delta_bytes, sources)
             delta = await self._offload(ledger.sums.check_delta, body, blob)
             batch.append((delta, weight))
             if stored is None:  # Keep the download, for a retry and later to serve peers or undo the update.
@@ -398,7 +455,7 @@ class CatchUp:
             takers = trusted or sources
             first = takers[number % len(takers)]
             rotated = [first, *(source for source in sources if source != first)]
-            download = partial(self._downloader.download, digest, sizes[digest], rotated)
+            download = partial(self.download, digest, sizes[digest], rotated)
             try:
                 data = await download()
             except TransportError:  # One failed request must not cost the whole snapshot.

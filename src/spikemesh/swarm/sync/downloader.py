@@ -5,7 +5,8 @@ running node calls `Downloader.download`, which tries both peers and buckets (sh
 that asks peers. It gets a small blob in one request, and leaves one above `PART_BYTES` (1 MiB) to `multipart`.
 
 A request for a small blob has a *deadline*, which is based on this node's estimated download speed. A source that
-misses the deadline is marked as *slow*, and the next source is asked as well.
+misses the deadline is marked as *slow*, and the next source is asked as well. For a large blob, all sources are asked
+at once, and one is marked as slow if a request to it times out.
 """
 
 from __future__ import annotations
@@ -242,12 +243,13 @@ async def fetch_blob(
         PeerUnreachable: No source delivered the blob.
     """
     errors: list[SpikemeshError] = []
+    downlink = downlink or Downlink()
     if num_bytes > PART_BYTES:
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
-        download = MultipartDownload(transport, digest, num_bytes, cache, errors, folder)
+        download = MultipartDownload(transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers)
         data = await download.fetch(sources, is_trusted)
     else:
-        data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink or Downlink())
+        data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink)
     if data is not None:
         return data
     # Report a peer's refusal or wrong data if there is one, because that explains more than another peer's timeout.

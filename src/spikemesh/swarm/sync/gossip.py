@@ -23,6 +23,7 @@ import msgspec
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code, Notice
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict, Welcome
 from spikemesh.swarm.codec.decisions import count_roster_bytes
 from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
@@ -148,7 +149,8 @@ class GossipBackend:
                     await self.greet(sealer.address)
                 continue
             if verdict.state == "accepted":
-                await self.exchange(sealer)
+                async with give_up_after(REQUEST_TIMEOUT_S):  # Otherwise, the signed update arrives by gossip.
+                    await self.exchange(sealer)
             return verdict
         return None
 

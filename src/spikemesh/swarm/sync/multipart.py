@@ -24,7 +24,7 @@ from typing import TypeVar
 
 from blake3 import blake3
 
-from spikemesh.errors import BlobMissing, InvalidData, PeerUnreachable, SpikemeshError, StoreCorrupt
+from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreachable, SpikemeshError, StoreCorrupt
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
 from spikemesh.swarm.ledger.store_protocol import BlobStorage
@@ -141,7 +141,12 @@ async def fetch_part(
 
 
 class MultipartDownload:
-    """The download of one blob that has several parts."""
+    """The download of one blob that has several parts.
+
+    Args:
+        slow_peers: The ids of the slow peers. A peer that lets a request time out is added, and the peers that have
+            delivered the blob are removed.
+    """
 
     def __init__(
         self,
@@ -151,12 +156,15 @@ class MultipartDownload:
         cache: PartCache,
         errors: list[SpikemeshError],
         folder: Path | None,
+        slow_peers: set[bytes],
     ) -> None:
         self._transport = transport
         self._digest = digest
         self._num_bytes = num_bytes
         self._cache = cache
         self._errors = errors
+        self._slow_peers = slow_peers
+        self._senders = set[bytes]()  # The peers that have delivered a part.
         self._buffer = Scratch(num_bytes, folder)
 
     async def fetch(self, sources: Sequence[PeerAddress], is_trusted: MemberCheck) -> Blob | None:
@@ -217,7 +225,13 @@ class MultipartDownload:
             return False
         for part_hash in hashes:
             await self._cache.discard(part_hash)
+        self._slow_peers.difference_update(self._senders & active.keys())
         return True
+
+    def _note_failure(self, peer: PeerAddress, error: PeerUnreachable | InvalidData) -> None:
+        self._errors.append(error)
+        if not isinstance(error, PeerRefused | InvalidData):  # An answer, even a bad one, has not cost much time.
+            self._slow_peers.add(peer.id)
 
     async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
         num_parts = (self._num_bytes + PART_BYTES - 1) // PART_BYTES
@@ -229,7 +243,7 @@ class MultipartDownload:
                     f"peer {peer} sent a wrong part list: {len(reply.hashes)} parts, {reply.total_bytes} bytes"
                 )
         except (PeerUnreachable, InvalidData) as error:
-            self._errors.append(error)
+            self._note_failure(peer, error)
             return None
         return reply.hashes
 
@@ -290,10 +304,11 @@ class MultipartDownload:
                     raise InvalidData(f"part {index} from peer {peer} does not match the peer's own part list")
             except (PeerUnreachable, InvalidData) as error:
                 if active.pop(peer.id, None) is not None:
-                    self._errors.append(error)
+                    self._note_failure(peer, error)
                 if index in requested_from:
                     requested_from[index].discard(peer.id)
                 return
             if requested_from.pop(index, None) is not None:
+                self._senders.add(peer.id)
                 self._buffer.write(offset, data)
                 await self._cache.add(hashes[index], data)

@@ -51,6 +51,7 @@ SHAREABLE_EVENTS = frozenset(
         Code.SEALER_ROLE_GAINED,
         Code.SEALER_ROLE_LOST,
         Code.SEAL_OVERDUE,
+        Code.SUM_UNCHECKED,
         Code.TRAINING_RESUMED,
         Code.UPDATES_REMOVED,
         Code.UPDATE_RETRACTED,

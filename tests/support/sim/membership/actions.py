@@ -221,7 +221,7 @@ class Actions:
         if not elsewhere.issuperset(node.ledger.roster.decisions):
             return  # Nothing can save a decision whose only copy is deleted.
         await self._world.restore_backup(index)
-        self._split([index])
+        self.split([index])
         await self._world.start(index)
         if index in self._world.admins:
             self._events["stale admin"] += 1
@@ -236,9 +236,9 @@ class Actions:
             return
         self._events["partition"] += 1
         indices = list(self._swarm.members)
-        self._split(self._rng.sample(indices, self._rng.randrange(1, len(indices))))
+        self.split(self._rng.sample(indices, self._rng.randrange(1, len(indices))))
 
-    def _split(self, side: list[int]) -> None:
+    def split(self, side: list[int]) -> None:
         """Cut these nodes off from the others and from the bucket."""
         others = [index for index in self._swarm.members if index not in side]
         self._swarm.links.partition(self._swarm.ids(side), self._swarm.ids(others))

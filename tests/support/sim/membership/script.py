@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from unittest import mock
 
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract
 from spikemesh.swarm.sync.gossip import GossipConfig
 from tests.support.sim.clock import run_in_virtual_time
 from tests.support.sim.fixtures import INVITE, peer_id
@@ -105,6 +105,8 @@ class _RandomHistory:
         await self._remove_forgery()
         if self._rng.random() < 0.25:
             await self._continue_without_admin()
+        if self._rng.random() < 0.25:
+            await self._deliver_reset_late()
         self._check()
         return self._summarize(healing_s)
 
@@ -177,6 +179,30 @@ class _RandomHistory:
         expect(num_gained >= SMALL_BUDGET_DELTAS + 1, "invariant 4: the updates of a newcomer do not count")
         await self._start_all()
         await self._converge()
+
+    async def _deliver_reset_late(self) -> None:
+        """Invariant 10: a reset loses nothing, even if it arrives after more updates than a small archive holds."""
+        world = self._world
+        sealers = self._list_honest_sealers() - {0}
+        # Only a sealer that knows of no wrong sum keeps the later updates.
+        sealers = {index for index in sealers if self._swarm.node(index).ledger.sum_check.wrong is None}
+        if world.backend == "mixed" or not sealers:
+            return
+        index = min(sealers)
+        sealer = self._swarm.node(index)
+        self._actions.split([0])
+        counting = View.copy(sealer.ledger.replica).counting
+        action = Retract(counting[-1:]) if counting and self._rng.random() < 0.5 else RemoveSealer(peer_id(0))
+        is_signed = await world.command(0, action)
+        for _ in range(SMALL_BUDGET_DELTAS + 4):
+            await world.publish(index)
+            await sealer.sealer.seal()
+        later = set(View.copy(sealer.ledger.replica).counting).difference(counting)
+        self._actions.heal()
+        await self._converge()
+        self._events["late reset"] += is_signed
+        final = View.copy(sealer.ledger.replica).counting
+        expect(later.issubset(final), "invariant 10: a late reset has discarded later training")
 
     def _list_honest_sealers(self) -> set[int]:
         sealers = self._oracle.get_membership(self._oracle.effects).sealers

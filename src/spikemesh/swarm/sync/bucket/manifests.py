@@ -195,6 +195,8 @@ class BucketManifests:
 
         # If no deltas lead to it from the bucket's previous manifest, readers need its chunks.
         follows_from_deltas = await self._upload_deltas(previous, manifest)
+        if not follows_from_deltas and manifest.body.reset != previous.reset:
+            await self._upload_unshared_deltas(previous, manifest)
         if not follows_from_deltas and not await self._upload_snapshot(manifest):
             return
         await self._client.put(name_by_rank(Folder.MANIFESTS, manifest.rank), manifest.signed.wire)
@@ -212,6 +214,19 @@ class BucketManifests:
         newly_sealed = await offload(list_sealed_since, manifest, previous.num_updates)
         absent_deltas = [record.body.delta_hash for record in newly_sealed if not self._has_delta(record.id)]
         return await self._blobs.upload_all(absent_deltas) and await offload(only_seals, previous, manifest)
+
+    async def _upload_unshared_deltas(self, previous: ManifestBody, manifest: Manifest) -> None:
+        """Upload the deltas that only a late history reset may have sealed. A sealer needs them to reseal on it."""
+        if manifest.body.rollback_id != previous.rollback_id:  # Nothing is resealed after a rollback.
+            return
+        num_common = PAGE_RECORDS * len(set(previous.pages).intersection(manifest.body.pages[:-1]))
+        start = max(num_common, manifest.body.num_updates - MAX_UPLOADED_DELTAS)
+        for record in await self._context.offload(list_sealed_since, manifest, start):
+            body = record.body
+            if self._has_delta(record.id) or not self._context.ledger.store.blobs.has(body.delta_hash):
+                continue
+            if not await self._client.has_length(name_by_hash(Folder.BLOBS, body.delta_hash), body.delta_bytes):
+                await self._blobs.upload(body.delta_hash)
 
     async def _is_snapshot_due(self, manifest: Manifest) -> bool:
         await self.refresh_snapshot()

@@ -166,16 +166,16 @@ def log(
         bool,
         typer.Option(
             "--measure",
-            help="Measure how each listed update changed the held-out loss. Use this to find a harmful update, because "
-            "its worker can report any number.",
+            help="Measure how each listed update changed the evaluation loss. Use this to find a harmful update, "
+            "because its worker can report any number.",
         ),
     ] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """List a run's updates, oldest first.
 
-    Each row shows who published an update, when, its size, and how it changed the held-out loss in bits per byte (bpb).
-    Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`.
+    Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
+    in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`.
 
     \b
     Example:
@@ -240,7 +240,8 @@ def ban(
     """Stop a worker from contributing. Its earlier updates stay.
 
     Banning a key also revokes its invite, because the banned person could otherwise return with a new key. The other
-    keys that have published under that invite stay members. If the invite belongs to one person, ban the invite.
+    keys stay members if your node has an update that they have published under that invite. Anyone else who has its
+    ticket needs a new one. If the invite belongs to one person, ban the invite.
     Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
 
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
@@ -270,7 +271,7 @@ def retract(
 ) -> None:
     """Remove updates from the model, exactly.
 
-    The command first shows how much work would be lost, and the held-out loss with and without the updates. Later
+    The command first shows how much work would be lost, and the evaluation loss with and without them. Later
     updates stay. If others have already trained on top of a harmful update, `spikemesh admin rollback` usually gives a
     better model. Only the run's admin can retract.
 
@@ -301,8 +302,8 @@ def rollback(
 ) -> None:
     """Return the run to its state before an update, or to a restore point.
 
-    This removes the update and all later ones. The command first shows how much work would be lost, and the held-out
-    loss either way. Workers continue from the earlier state on their own. If someone did harm on purpose, ban them
+    This removes the update and all later ones. The command first shows how much work would be lost, and the evaluation
+    loss either way. Workers train the removed rounds again on their own. If someone did harm on purpose, ban them
     first. Only the run's admin can roll back, and `spikemesh status` shows how far. A restore point needs no
     deltas, and so reaches further.
 
@@ -341,6 +342,8 @@ def sync(
     else:
         reached = f"{outcome.num_reached} of this node's peers and buckets" if outcome.num_reached else "nobody"
         print(f"reached {reached}; the model has {format_count(outcome.num_updates, 'update')}")
+        if outcome.is_behind:
+            print("this node has not caught up yet. Run this command again to continue")
         if outcome.is_signed:
             print(describe_delivery(outcome, folder))
     if not outcome.num_reached and (run.read_peers() or run.read_config().bucket):

@@ -124,7 +124,8 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
             shares.append(f"{name} {share}")
         yield "", ", ".join(shares)
 
-    yield "peers", f"{stats.num_peers} reachable, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
+    reachable = f"{stats.num_peers} reachable" if is_running else f"{stats.num_peers} connected when it stopped"
+    yield "peers", f"{reachable}, {stats.num_diverged} diverged, {stats.num_rejected} records rejected"
     for peer in stats.peers[:MAX_PEERS]:
         if peer.num_records_behind is None:
             sync_state = "had different records"
@@ -184,7 +185,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         if worker.held_out_loss is not None and not has_loss_curve:
             yield "merged model", f"held-out loss {stats.loss_unit.format(worker.held_out_loss)}"
     if stats.dataset is not None and stats.dataset.num_steps:
-        yield from _build_dataset_rows(stats.dataset)
+        yield from _build_dataset_rows(stats.dataset, None if is_running else stats.num_updates)
     if worker is not None and worker.state == "done":
         path = quote_path(folder)
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
@@ -202,7 +203,8 @@ def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: 
     return f"{state}round {worker.round}{total}{speed}{loss}"
 
 
-def _build_dataset_rows(dataset: DatasetStatistics) -> Iterator[tuple[str, str]]:
+def _build_dataset_rows(dataset: DatasetStatistics, num_final_updates: int | None) -> Iterator[tuple[str, str]]:
+    """Yield the rows about the data and the loss. `num_final_updates` is the size of a stopped node's model."""
     shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
     source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
     coverage = format_percent(dataset.coverage, 0)
@@ -210,6 +212,8 @@ def _build_dataset_rows(dataset: DatasetStatistics) -> Iterator[tuple[str, str]]
     yield "dataset", f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
     if dataset.loss_curve_nats:
         losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
-        summary = f"held-out loss {losses[-1]:.3f} bpb, initially {losses[0]:.3f}"
+        num_measured = dataset.loss_curve_nats[-1].num_updates
+        when = "" if num_final_updates in (None, num_measured) else f" after {format_count(num_measured, 'update')}"
+        summary = f"held-out loss {losses[-1]:.3f} bpb{when}, initially {losses[0]:.3f}"
         curve = draw_sparkline(losses)
         yield "merged model", f"{summary}\n{curve}" if can_print(curve) else summary

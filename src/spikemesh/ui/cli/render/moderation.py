@@ -31,12 +31,11 @@ def format_time_since(time_s: float) -> str:
 
 
 def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
-    """Show a preview and return whether to sign. Ask before a history reset, and before a ban from outdated state."""
+    """Show a preview and return whether to sign. Only naming a sealer needs no confirmation, as it costs nobody."""
     if preview.added_sealers and not dry_run:
         return True
-    is_risky = preview.has_reset or preview.may_be_outdated
-    will_ask = is_risky and not dry_run and not yes
-    if will_ask or not as_json:
+    will_ask = not dry_run and not yes
+    if not (dry_run and as_json):
         print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
     if not will_ask:
         return not dry_run
@@ -68,8 +67,8 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
     if outcome.has_reset:
         return (
             f"signed, but NO OTHER NODE HAS IT YET. Run {command} until another member has caught up. Until then the "
-            "others train on the old model, and the longer that lasts, the more of their work this may discard. If "
-            "this folder is lost first, the change never takes effect"
+            "others train on the old model, and that work may be lost. If this folder is lost first, the change never "
+            "takes effect"
         )
     return f"signed; no other member has it yet. It spreads while {command} is running"
 
@@ -81,6 +80,8 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
+    if preview.unpublished_keys:
+        yield f"this also excludes peers that have not published yet: {_format_keys(preview.unpublished_keys)}"
     if preview.revoked_invites:
         yield f"this revokes the invite {format_names(preview.revoked_invites)}"
     if preview.kept_keys:
@@ -91,13 +92,18 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     yield from _describe_sum(preview)
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
+    if preview.is_rollback:
+        yield "workers will train the removed rounds again, even if they have finished"
     if preview.num_restored_updates:
         restored = format_count(preview.num_restored_updates, "other update")
         yield f"the restore point has {restored}, which will count again"
     if preview.loss_before_nats is not None and preview.loss_after_nats is not None:
+        # Only the built-in model can be evaluated here, so the unit is always its own.
         before = nats_to_bits(preview.loss_before_nats)
         after = nats_to_bits(preview.loss_after_nats)
-        yield f"held-out loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
+        yield f"evaluation loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
+    for risk in preview.risks.values():
+        yield f"warning: {risk}"
 
 
 def _describe_state(preview: Outcome) -> Iterator[str]:
@@ -105,13 +111,6 @@ def _describe_state(preview: Outcome) -> Iterator[str]:
         yield "this node has no updates"
     else:
         yield f"this node's newest update is from {format_time_since(preview.newest_update_s)}"
-    if not preview.may_be_outdated:
-        return
-    yield "no other sealer responded, so this node may be out of date"
-    if preview.has_reset:
-        yield "training that it has not seen may be discarded, and is not counted below"
-    if preview.revoked_invites:
-        yield "users of the invite that it has not seen lose their membership too"
 
 
 def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
@@ -140,8 +139,8 @@ def _describe_sum(preview: Outcome) -> Iterator[str]:
 
 
 def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
-    if outcome.excluded_keys:
-        yield f"excluded {_format_keys(outcome.excluded_keys)}"
+    if outcome.excluded_keys or outcome.unpublished_keys:
+        yield f"excluded {_format_keys(outcome.excluded_keys + outcome.unpublished_keys)}"
     if outcome.revoked_invites:
         yield f"revoked the invite {format_names(outcome.revoked_invites)}, so its ticket admits nobody else"
     if outcome.kept_keys:

@@ -1,0 +1,96 @@
+"""A history reset that arrives late removes what it names, and keeps the training that was sealed in the meantime."""
+
+from __future__ import annotations
+
+import pytest
+
+from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, seal
+from spikemesh.swarm.roles.sealer import sign_draft
+from tests.support.sealing import get_visible
+from tests.support.sim.fixtures import make_identity, make_update, peer_id
+from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+
+ADMIN, SEALER, MEMBER, DEPARTED = range(4)
+NUM_LATER = 80
+
+
+async def leave_the_admin_behind(mesh: Mesh) -> list[Record]:
+    """Cut the admin off, and let the others seal more than their archives hold. Return the updates that it knows."""
+    await mesh.join(ADMIN)
+    sealer = await mesh.join(SEALER, budget_bytes=0)
+    await mesh.join(MEMBER, budget_bytes=0)
+    for number in (SEALER, DEPARTED):
+        await mesh.decide(AddSealer(peer_id(number)))
+    known = await mesh.publish(ADMIN, 3)
+    await mesh.settle(3)
+    await mesh.stop(ADMIN)
+    for _ in range(NUM_LATER // 16):
+        await mesh.publish(SEALER, 16)
+        await mesh.seal(SEALER)
+    await mesh.settle(3 + NUM_LATER)
+    assert sealer.ledger.archive.num_reversible < NUM_LATER
+    await mesh.join(ADMIN, is_connected=False)
+    return known + await mesh.publish(ADMIN)
+
+
+@each_backend
+@pytest.mark.parametrize("command", ["remove a sealer", "retract"])
+def test_late_reset_keeps_the_later_training(backend: str, command: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        known = await leave_the_admin_behind(mesh)
+        retracted = (known[0].id,) if command == "retract" else ()
+        await mesh.decide(Retract(retracted) if retracted else RemoveSealer(peer_id(DEPARTED)))
+        reset = mesh.nodes[ADMIN].ledger.manifest.body.reset
+        await mesh.connect(ADMIN)
+        await mesh.settle(len(known) - len(retracted) + NUM_LATER)
+        for node in mesh.nodes.values():
+            assert node.ledger.manifest.body.reset == reset
+            assert get_visible(node.ledger.records).keys().isdisjoint(retracted)
+            assert node.ledger.sum_check.wrong is None
+
+    run_in_mesh(backend, scenario)
+
+
+def test_training_returns_with_a_sealer_that_was_offline_when_the_reset_arrived() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        known = await leave_the_admin_behind(mesh)
+        await mesh.stop(SEALER)
+        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+        await mesh.connect(ADMIN)
+        await mesh.settle()
+        await mesh.join(SEALER, budget_bytes=0)
+        await mesh.settle(len(known) + NUM_LATER)
+
+    run_in_mesh("gossip", scenario)
+
+
+def test_late_rollback_still_discards_the_later_training() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        known = await leave_the_admin_behind(mesh)
+        await mesh.decide(Rollback(known[2].id))
+        await mesh.connect(ADMIN)
+        await mesh.settle(2)
+
+    run_in_mesh("gossip", scenario)
+
+
+async def adopt_forgery(mesh: Mesh, *, can_check: bool) -> None:
+    """Let the departed sealer seal one more update without adding it to the sum."""
+    ledger = mesh.nodes[SEALER].ledger
+    (record,) = await mesh.publish(SEALER) if can_check else [make_update(DEPARTED, 1)[0]]
+    draft = seal(ledger.records.insert([record]), peer_id(DEPARTED))
+    assert ledger.adopt(sign_draft(ledger, draft, ledger.manifest.body.chunks, make_identity(DEPARTED)))
+
+
+@pytest.mark.parametrize("can_check", [True, False], ids=["wrong sum", "unchecked sum"])
+def test_forgery_of_the_removed_sealer_is_not_kept(can_check: bool) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await leave_the_admin_behind(mesh)
+        await mesh.stop(MEMBER)
+        await adopt_forgery(mesh, can_check=can_check)
+        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+        await mesh.connect(ADMIN)
+        await mesh.settle()  # This also checks that the sum is right.
+
+    run_in_mesh("gossip", scenario)
