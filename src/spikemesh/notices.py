@@ -118,6 +118,8 @@ class Code(StrEnum):
     EARLIER_SWARM_CLOSED = auto()
     RUN_ALREADY_STARTED = auto()
     WAITING_FOR_WORKERS = auto()
+    WAITING_FOR_SLOWER_WORKER = auto()
+    PACING_TIMED_OUT = auto()
     TRAINING_WITHOUT_NODE = auto()
     SOLO_ROUND_STARTED = auto()
     WAITING_ON_EXIT = auto()

@@ -1,4 +1,4 @@
-"""Small classification tasks in which each worker sees mostly its own classes, and their federated baseline.
+"""Small classification tasks in which each worker has mostly its own classes, trained with `attach` and without.
 
 `DIGITS` was used to develop the rules for different data. `LETTERS` and `CURVES` were fixed before their first run, and
 nothing may be fitted to them, or they would no longer test whether the rules generalize.
@@ -8,9 +8,13 @@ Shape letters: N is the number of examples.
 
 from __future__ import annotations
 
+import tempfile
+import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache, partial
+from pathlib import Path
 from pydoc_data.topics import topics
 from typing import NamedTuple
 
@@ -20,6 +24,11 @@ import torch.nn.functional as F
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
+import spikemesh
+
+MIN_STEP_S = 0.008
+"""With `attach`, a faster step is padded to this duration. A round would otherwise be shorter than publishing it."""
+TIMEOUT_S = 600.0
 BATCH_SIZE = 32
 HELD_OUT_PERIOD = 5
 MIN_SHARE = 0.1
@@ -201,4 +210,43 @@ def run_federated_averaging(task: Task, num_workers: int, seed: int, *, weigh_by
             mean = torch.stack(copies, dim=-1) @ weights
             for copy in copies:
                 copy.copy_(mean)
+    return measure_accuracy(task, workers[0].model)
+
+
+def run_attached(task: Task, num_workers: int, seed: int, *, slowdown: int, is_paced: bool = True) -> float:
+    """Return the accuracy of real `attach` workers, each in its own thread. The first is `slowdown` times slower."""
+    workers = make_workers(task, num_workers, seed)
+
+    def train(index: int, run: str | Path, folder: Path) -> str:
+        worker = workers[index]
+        time_factor = slowdown if index == 0 else 1
+        with spikemesh.attach(
+            worker.model,
+            worker.optimizer,
+            run,
+            folder=folder,
+            sync_every=task.round_steps,
+            workers=num_workers,
+            pace_timeout_s=None if is_paced else 0,
+            exit_timeout_s=TIMEOUT_S,
+            options={"bind": "127.0.0.1:0"},
+        ) as swarm:
+            for _ in range(task.num_steps):
+                start_s = time.monotonic()
+                worker.train_step()
+                work_s = time.monotonic() - start_s
+                time.sleep(time_factor * max(work_s, MIN_STEP_S) - work_s)
+        return swarm.digest
+
+    with tempfile.TemporaryDirectory() as root, ThreadPoolExecutor(num_workers) as threads:
+        folders = [Path(root, f"worker-{index}") for index in range(num_workers)]
+        founder = threads.submit(train, 0, folders[0], folders[0])
+        while not (folders[0] / "ticket").exists():
+            if founder.done():
+                founder.result()  # It has failed, so this raises its error.
+            time.sleep(MIN_STEP_S)
+        ticket = spikemesh.open(folders[0]).ticket
+        joiners = [threads.submit(train, index, ticket, folders[index]) for index in range(1, num_workers)]
+        digests = {future.result() for future in (founder, *joiners)}
+    assert len(digests) == 1
     return measure_accuracy(task, workers[0].model)

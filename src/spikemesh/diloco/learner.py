@@ -18,7 +18,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
@@ -276,7 +276,7 @@ class Learner:
         if correction is not None:
             result = correction.record_update(result)
         self.model.note_update(result, ended.step)
-        return result
+        return replace(result, step=ended.step)
 
     def get_state_after(self, ended: EndedRound) -> Tensors:
         """After `compute_update`, return the state from which training continues if the update is published."""

@@ -59,6 +59,16 @@ class RoundLength:
         """How long the end of a round usually takes."""
         return statistics.median_low(self._publishing_times_s or [0.0])
 
+    @property
+    def training_s(self) -> float:
+        """How long the steps of a round usually take, without any waits."""
+        return self.num_steps * self._step_s
+
+    @property
+    def _step_s(self) -> float:
+        step_times_s = self._step_times_s.copy()  # The loop's thread may be adding one.
+        return statistics.median(step_times_s or [0.0])
+
     def start_step(self, time_s: float) -> None:
         """Note that spikemesh returns control to the loop."""
         self._step_start_s = time_s
@@ -70,8 +80,7 @@ class RoundLength:
     def record_publishing(self, duration_s: float) -> None:
         """Note the local work that a round's end has taken, without waiting for other nodes. Update `num_steps`."""
         self._publishing_times_s.append(duration_s)
-        step_times_s = self._step_times_s.copy()  # The loop's thread may be adding one.
-        step_s = statistics.median(step_times_s or [0.0])
+        step_s = self._step_s
         if step_s > 0:
             lag_steps = self.publishing_s / step_s if self.publishing_s > HARMLESS_PUBLISHING_S else 0.0
             self.num_steps = max(self._min_steps, min(math.ceil(lag_steps / MAX_LAG), self._max_steps))

@@ -61,7 +61,7 @@ def test_worker_has_no_opinion_until_others_have_trained() -> None:
 
 
 @given(seed=st.integers(0, 1000), poison_scale=st.floats(1e-3, 10))
-def test_others_can_only_shrink_a_change_and_only_a_little(seed: int, poison_scale: float) -> None:
+def test_others_can_only_rescale_a_change_and_only_a_little(seed: int, poison_scale: float) -> None:
     outer = make_optimizer()
     drift = Drift(outer, scratch_folder=None)
     outer.rebase(make_noise(seed, poison_scale))
@@ -71,6 +71,6 @@ def test_others_can_only_shrink_a_change_and_only_a_little(seed: int, poison_sca
     drift.cancel(total_weight=1.0)
     kept = get_live(outer) - outer.merged[:]
     rounding = 1e-6 * poison_scale + 1e-7
-    assert (kept >= np.minimum(own, 0) - rounding).all()
-    assert (kept <= np.maximum(own, 0) + rounding).all()
+    assert (kept >= np.minimum(2 * own, 0) - rounding).all()
+    assert (kept <= np.maximum(2 * own, 0) + rounding).all()
     assert 0 < np.linalg.norm(own - kept) <= 1.01 * DRIFT_RATE * np.linalg.norm(own)

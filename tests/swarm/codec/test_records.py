@@ -109,7 +109,7 @@ def test_signed_bytes_follow_the_specification() -> None:
             "delta_hash": ids,
             "name": st.text(st.characters(codec="utf-8"), max_size=32),
             "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
-            **dict.fromkeys(("rollback_id", "seq", "clock", "time_s"), counters),
+            **dict.fromkeys(("rollback_id", "seq", "clock", "step", "time_s"), counters),
             "num_tokens": st.integers(0, MAX_TOKENS),
         }
     )
@@ -121,7 +121,7 @@ def test_record_round_trip(fields: dict[str, object]) -> None:
 
 
 def test_largest_record_is_within_the_limit() -> None:
-    counts = dict.fromkeys(("rollback_id", "seq", "clock", "time_s"), MAX_COUNTER) | {"num_tokens": MAX_TOKENS}
+    counts = dict.fromkeys(("rollback_id", "seq", "clock", "step", "time_s"), MAX_COUNTER) | {"num_tokens": MAX_TOKENS}
     body = replace(
         BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
     )

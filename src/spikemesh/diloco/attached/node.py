@@ -23,6 +23,7 @@ from torch import Tensor
 from spikemesh.diloco.attached.description import describe_model
 from spikemesh.diloco.attached.local_model import AttachedLocalModel
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.pacing import Pacer
 from spikemesh.diloco.attached.start import Settings, check_arguments, create_or_resume, is_ticket, join, read_ticket
 from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.attached.training import AttachedTraining, Service
@@ -105,6 +106,7 @@ class AttachedNode:
         """Train for the node of `service` from now on."""
         session = service.session
         self._hook = StepHook(self.learner, service.worker, service.jobs.start)
+        self._pacer = Pacer(session.node, self.learner.round_length, self._settings.pace_timeout_s)
         try:
             self._service = service
             self._model.node = session.node
@@ -212,12 +214,21 @@ class AttachedNode:
         self._sync()
         end_s = time.monotonic() + MAX_WAIT_S
         self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
+        if self._settings.workers > 1:
+            self._wait_for_slower_workers()
         round_length.start_step(time.monotonic())
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
             reason = self._thread.ended.exception() or "it has reached its time limit"
             text = f"training continues alone, because the node has stopped: {reason}"
             log_notice(Notice.error(Code.TRAINING_WITHOUT_NODE, text, reason=str(reason)))
+
+    def _wait_for_slower_workers(self) -> None:
+        while self._is_running() and self._pacer.must_wait(self.learner.step):
+            start_s = time.monotonic()
+            time.sleep(IDLE_POLL_S)
+            self._sync()
+            self._pacer.record_wait(self.learner.step, time.monotonic() - start_s)
 
     def close(self, ending: Ending) -> AttachedNode:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""

@@ -61,6 +61,7 @@ class Settings(BaseConfig, frozen=True, kw_only=True):
 
     sync_every: Annotated[int, Meta(ge=1, le=1 << 30)] | Literal["auto"]
     workers: Annotated[int, Meta(ge=1)]
+    pace_timeout_s: Annotated[float, Meta(ge=0)] | None
     exit_timeout_s: Annotated[float, Meta(ge=0)]
     node_options: dict[str, Any]
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)]

@@ -37,6 +37,7 @@ def attach(
     sync_every: int | Literal["auto"] = "auto",
     evaluate: Callable[[], float | Tensor] | None = None,
     workers: int = 1,
+    pace_timeout_s: float | None = None,
     exit_timeout_s: float = 60.0,
     folder: str | Path | None = None,
     buckets: Sequence[str | Path] = (),
@@ -49,7 +50,7 @@ def attach(
 
     This is asynchronous DiLoCo (Douillard et al. 2023) with compressed updates. After every `sync_every` calls of
     `optimizer.step()`, the largest changes in the weights are published. The updates of other workers are added to the
-    model between steps. A slow or unreachable peer never blocks your loop or raises an exception in it.
+    model between steps. A peer never raises an exception in your loop, and holds it up only if you pass `workers`.
 
     With `torch.distributed`, call this on all ranks. They then count as one worker.
 
@@ -69,7 +70,10 @@ def attach(
             merged model is withheld, and a merged model that is clearly worse than its best is reported. It is called
             three times per round and while `close` waits, in your thread, in evaluation mode and without gradients.
         workers: The size of a group that starts and ends together. A run without updates then waits for that many
-            directly connected workers, and each worker waits for the others on exit, except after an error.
+            directly connected workers. A worker that gets more than a round ahead waits for the slower ones, inside
+            `optimizer.step()`. Each worker also waits for the others on exit, except after an error.
+        pace_timeout_s: With `workers`, the longest time that one round waits for slower workers. The default is ten
+            times as long as this worker takes for a round, and at least 30 s. With 0, the loop does not wait for them.
         exit_timeout_s: The longest time to wait for other nodes on exit.
         folder: The node's folder when `run` is a ticket. The default is in `runs/`, and is named after the run's ID.
         buckets: Shared folders or object storage URLs to exchange updates through, in addition to direct connections.
@@ -115,6 +119,7 @@ def attach(
     settings = Settings(
         sync_every=sync_every,
         workers=workers,
+        pace_timeout_s=pace_timeout_s,
         exit_timeout_s=exit_timeout_s,
         node_options={**options, "bucket": normalize_bucket_urls(buckets), "train": True},
         topk_fraction=topk_fraction,

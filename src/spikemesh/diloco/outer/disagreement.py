@@ -5,10 +5,11 @@ merged model then depends on who has published last. As in SCAFFOLD (Karimireddy
 tracks its *drift*, which is the lasting difference between its own updates and the mean update:
 
     drift        = drift + DRIFT_RATE * (sent - mean update)
-    local_update = local_update - drift, limited to the range from 0 to local_update
+    local_update = local_update - drift, limited to the range from 0 to 2 * local_update
 
-Unlike in SCAFFOLD, the drift can only shrink a change. A worker thus publishes nothing that its own training has not
-produced. Decision 060 has the experiments.
+Unlike in SCAFFOLD, the drift can only rescale a change. A worker thus moves no parameter in a direction in which its
+own training has not moved it. The limit is symmetric, because one that only shrinks changes slows learning down.
+Decision 060 has the experiments.
 
 `local_update` is `outer.live - outer.merged`: the weights in training minus the merged weights. `DriftCorrection` uses
 `AgreementMeter` in every round, and keeps a `Drift` only while some worker disagrees.
@@ -99,7 +100,7 @@ class Drift:
             self._values.write(DRIFT_BYTES * span.start, bytes(DRIFT_BYTES * (span.stop - span.start)))
 
     def cancel(self, total_weight: float) -> None:
-        """Shrink the local update. All workers must do so, or those that do not would take over the model.
+        """Subtract the drift from the local update. All workers must do so, or those that do not would take over the model.
 
         Args:
             total_weight: The sum of the weights, each at most 1, of the updates that have reached the merged weights
@@ -117,7 +118,8 @@ class Drift:
                 mean_update *= np.float32(max_norm / norm)
 
             drift = self._add(span, -DRIFT_RATE * mean_update)
-            canceled = np.clip(drift, np.minimum(local_update, 0), np.maximum(local_update, 0))
+            limit = np.abs(local_update)
+            canceled = np.clip(drift, -limit, limit)
             outer.live[span] = merged + (local_update - canceled)
         self._last_merged = outer.merged
 

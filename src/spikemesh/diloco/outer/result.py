@@ -49,6 +49,8 @@ class RoundResult:
     """The factor by which every node multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
     num_tokens: int
     """The number of tokens trained on in this round."""
+    step: int = 0
+    """The number of steps that the worker had taken in all when the round ended."""
     is_clipped: bool = False
     """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
     loss_change: float | None = None

@@ -318,6 +318,7 @@ class RoundManager:
             round=self.num_completed + 1,
             clock=self.records.next_clock,
             num_tokens=result.num_tokens,
+            step=result.step,
             time_s=int(self._node.clock.time_s()),
             name=self._node.name,
             loss_change=result.loss_change,

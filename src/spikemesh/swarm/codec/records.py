@@ -207,6 +207,7 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from check_range("round", body.round, 1, MAX_ROUNDS)
     yield from check_range("clock", body.clock, 0, MAX_COUNTER)
     yield from check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)
+    yield from check_range("step", body.step, 0, MAX_COUNTER)
     yield from check_range("time_s", body.time_s, 0, MAX_COUNTER)
     yield from check_range("length of the name", len(body.name), 0, MAX_LABEL_CHARS)
     if body.loss_change is not None and not math.isfinite(body.loss_change):

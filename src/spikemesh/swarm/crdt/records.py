@@ -143,6 +143,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
             how far the run has progressed.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         num_tokens: Number of tokens that the round trained on.
+        step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.
         time_s: Unix time of signing, by the signer's clock.
         name: The display name of the node that trained the update. It is untrusted text.
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
@@ -161,6 +162,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     round: int
     clock: int = 0
     num_tokens: int
+    step: int = 0
     time_s: int = 0
     name: str = ""
     loss_change: float | None = None

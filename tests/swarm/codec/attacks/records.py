@@ -68,7 +68,7 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
         "delta_bytes": (0, -1, 1 << 40),
         "seq": (0, *not_counters),
         "round": (0, (1 << 20) + 1),
-        **dict.fromkeys(("rollback_id", "clock", "num_tokens", "time_s"), not_counters),
+        **dict.fromkeys(("rollback_id", "clock", "num_tokens", "step", "time_s"), not_counters),
         "name": ("x" * 33, b"x", None),
         "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
     }
