@@ -2,10 +2,11 @@
 
 The parts are:
 
-    digits     three `attach` processes with different classes, against synchronous federated averaging (10 minutes)
-    text       `nano` on code, a dictionary and prose, against mixed shards of the same text (10 minutes)
-    same_data  what the floor under the head's second moments costs if all workers have the same data (25 minutes)
-    blocked    how long `attach` blocks a loop with 40 M parameters (3 minutes, on an idle machine)
+    digits      three `attach` workers with different classes, against synchronous federated averaging (5 minutes)
+    label_skew  the same on two tasks to which no rule was fitted, with one worker three times slower (8 minutes)
+    text        `nano` on code, a dictionary and prose, against mixed shards of the same text (10 minutes)
+    same_data   what the floor under the head's second moments costs if all workers have the same data (25 minutes)
+    blocked     how long `attach` blocks a loop with 40 M parameters (3 minutes, on an idle machine)
 
 `text` and `same_data` need `dict-gcide`. Finished runs are cached in benchmarks/results/different_data.
 """
@@ -26,7 +27,7 @@ from unittest import mock
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.swarm.support import attached_digits, attached_sleeper, scaling_runs, three_texts
+from benchmarks.swarm.support import attached_sleeper, label_skew, scaling_runs, three_texts
 from benchmarks.swarm.support.attached_scripts import run_workers
 from spikemesh.lm.train import AdamW
 from spikemesh.utils.units import nats_to_bits
@@ -34,43 +35,61 @@ from spikemesh.utils.units import nats_to_bits
 CACHE = "different_data"
 BPB = "bits per byte"
 SEEDS = (0, 1, 2)
+DIGITS_WORKERS = 3
 DIGITS_SLOWDOWN = 5
+LABEL_SKEW_SLOWDOWN = 3
+MAX_LABEL_SKEW_COST = 0.03
 TEXT_SLOWDOWN = 3
 MAX_SAME_DATA_COST_BPB = 0.015
 BLOCKED_STEPS = 1200
 
 
-def train_digits(round_steps: int, slowdown: int, seed: int) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory() as root:
-        outcomes = run_workers(
-            Path(attached_digits.__file__),
-            Path(root),
-            num_workers=attached_digits.NUM_WORKERS,
-            num_steps=attached_digits.NUM_STEPS,
-            options={"sync_every": round_steps},
-            arguments=["--seed", str(seed), "--slowdown", str(slowdown)],
-        )
-    assert len({outcome.digest for outcome in outcomes}) == 1
-    return {"accuracy": json.loads(outcomes[0].output)["accuracy"]}
-
-
-def load_digits_run(report: Report, round_steps: int, slowdown: int, seed: int) -> float:
-    name = f"digits.rounds{round_steps}.slowdown{slowdown}.seed{seed}"
+def record_federated(report: Report, name: str, task: label_skew.Task, num_workers: int) -> float:
+    """Report and return the mean accuracy of federated averaging, with the better of its two weightings."""
     report.begin(name)
-    measure = partial(train_digits, round_steps, slowdown, seed)
-    return float(load_or_measure(CACHE, name, {}, measure, rerun=report.arguments.rerun)["accuracy"])
+    run = partial(label_skew.run_federated_averaging, task, num_workers)
+    equal = statistics.mean(run(seed, weigh_by_size=False) for seed in SEEDS)
+    by_size = statistics.mean(run(seed, weigh_by_size=True) for seed in SEEDS)
+    best = max(equal, by_size)
+    note = f"synchronous and uncompressed; {equal:.3f} with equal weights, {by_size:.3f} with weights by size"
+    report.record(name, best, "accuracy", note=note)
+    return best
+
+
+def record_attached(
+    report: Report, name: str, task: label_skew.Task, num_workers: int, *, slowdown: int, target: float
+) -> None:
+    """Report the mean accuracy of `attach`, which must reach `target`."""
+
+    def measure(seed: int) -> dict[str, Any]:
+        return {"accuracy": label_skew.run_attached(task, num_workers, seed, slowdown=slowdown)}
+
+    accuracies = []
+    for seed in SEEDS:
+        run_name = f"{task.name}.workers{num_workers}.rounds{task.round_steps}.slowdown{slowdown}.seed{seed}"
+        report.begin(run_name)
+        result = load_or_measure(CACHE, run_name, {}, partial(measure, seed), rerun=report.arguments.rerun)
+        accuracies.append(result["accuracy"])
+    note = "seeds: " + "; ".join(f"{accuracy:.3f}" for accuracy in accuracies)
+    report.at_least(name, statistics.mean(accuracies), "accuracy", target=target, note=note)
 
 
 def measure_digits(report: Report) -> None:
     for round_steps in (10, 50):
-        baseline = statistics.mean(attached_digits.run_federated_averaging(round_steps, seed) for seed in SEEDS)
-        report.record(f"rounds{round_steps}.federated", baseline, "accuracy", note="synchronous and uncompressed")
-        for name, slowdown, target in (("equal", 1, baseline - 0.05), ("slow", DIGITS_SLOWDOWN, 0.8)):
-            values = [load_digits_run(report, round_steps, slowdown, seed) for seed in SEEDS]
-            note = "seeds: " + "; ".join(f"{value:.3f}" for value in values)
-            report.at_least(
-                f"rounds{round_steps}.{name}", statistics.mean(values), "accuracy", target=target, note=note
-            )
+        task = replace(label_skew.DIGITS, round_steps=round_steps)
+        name = f"rounds{round_steps}"
+        baseline = record_federated(report, f"{name}.federated", task, DIGITS_WORKERS)
+        record_attached(report, f"{name}.equal", task, DIGITS_WORKERS, slowdown=1, target=baseline - 0.05)
+        record_attached(report, f"{name}.slow", task, DIGITS_WORKERS, slowdown=DIGITS_SLOWDOWN, target=0.8)
+
+
+def measure_label_skew(report: Report) -> None:
+    for task in (label_skew.LETTERS, label_skew.CURVES):
+        for num_workers in (2, 3):
+            name = f"{task.name}.workers{num_workers}"
+            baseline = record_federated(report, f"{name}.federated", task, num_workers)
+            target = baseline - MAX_LABEL_SKEW_COST
+            record_attached(report, f"{name}.slow", task, num_workers, slowdown=LABEL_SKEW_SLOWDOWN, target=target)
 
 
 def measure_text(report: Report) -> None:
@@ -133,6 +152,7 @@ def measure_blocked(report: Report) -> None:
 
 PARTS: dict[str, Callable[[Report], None]] = {
     "digits": measure_digits,
+    "label_skew": measure_label_skew,
     "text": measure_text,
     "same_data": measure_same_data,
     "blocked": measure_blocked,

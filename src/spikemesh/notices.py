@@ -121,7 +121,6 @@ class Code(StrEnum):
     WAITING_FOR_SLOWER_WORKER = auto()
     PACING_TIMED_OUT = auto()
     TRAINING_WITHOUT_NODE = auto()
-    SOLO_ROUND_STARTED = auto()
     WAITING_ON_EXIT = auto()
     EXIT_TIMED_OUT = auto()
     LAST_ROUND_UNPUBLISHED = auto()

@@ -213,7 +213,7 @@ def run_federated_averaging(task: Task, num_workers: int, seed: int, *, weigh_by
     return measure_accuracy(task, workers[0].model)
 
 
-def run_attached(task: Task, num_workers: int, seed: int, *, slowdown: int, is_paced: bool = True) -> float:
+def run_attached(task: Task, num_workers: int, seed: int, *, slowdown: int) -> float:
     """Return the accuracy of real `attach` workers, each in its own thread. The first is `slowdown` times slower."""
     workers = make_workers(task, num_workers, seed)
 
@@ -227,7 +227,6 @@ def run_attached(task: Task, num_workers: int, seed: int, *, slowdown: int, is_p
             folder=folder,
             sync_every=task.round_steps,
             workers=num_workers,
-            pace_timeout_s=None if is_paced else 0,
             exit_timeout_s=TIMEOUT_S,
             options={"bind": "127.0.0.1:0"},
         ) as swarm:

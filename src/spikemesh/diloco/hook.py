@@ -114,7 +114,7 @@ class StepHook:
         """Block until the loop may take a step. Return False if training is over.
 
         A loop that calls this obeys pauses and the length of the run. `attach` does not, because the user's loop must
-        never wait for the network.
+        never wait without a time limit.
         """
         requests = self._learner.loss_requests
         requests.answer()

@@ -89,8 +89,6 @@ class EndedRound:
     step: int
     num_tokens: int
     is_last: bool
-    solo_weight: float | None
-    """None, except after a *solo round*: a long round that a worker with different data has trained alone."""
     inner_state: Tensors
     """The state of the model's inner optimizer at the end of the round."""
 
@@ -158,9 +156,7 @@ class Learner:
         if self.is_finishing:
             # Even a last round without steps has something to send: what the earlier rounds have left unsent.
             return self._needs_last_round
-        if self.round_steps < self.round_length.num_steps:
-            return False
-        return self.drift_correction is None or self.drift_correction.may_end_round(self._find_solo_weight())
+        return self.round_steps >= self.round_length.num_steps
 
     @property
     def is_intact(self) -> bool:
@@ -208,7 +204,6 @@ class Learner:
             step=self.step,
             num_tokens=self.round_tokens,
             is_last=self.is_finishing,
-            solo_weight=self._find_solo_weight(),
             inner_state=inner_state,
         )
         self.round_steps = 0
@@ -216,13 +211,6 @@ class Learner:
         if self.is_finishing:
             self._needs_last_round = False
         return ended
-
-    def _find_solo_weight(self) -> float | None:
-        if self.drift_correction is None:
-            return None
-        return self.drift_correction.find_solo_weight(
-            round_steps=self.round_steps, own_steps=self.step, usual_steps=self.round_length.num_steps
-        )
 
     def state(self) -> Tensors:
         """Return what `load_state` needs to continue in the middle of this round. Save it before the next step."""
@@ -257,17 +245,14 @@ class Learner:
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
         """
-        is_solo = ended.solo_weight is not None
         correction = self.drift_correction
         if correction is not None:
             assert records is not None
-            correction.correct_local_update(records, is_solo=is_solo)
-        participation = Participation(num_workers=1, staleness=0.0) if is_solo else ended.participation
+            correction.correct_local_update(records)
         result = self.outer.compute_update(
-            participation.num_workers,
-            participation.staleness,
-            weight_scale=1.0 if ended.solo_weight is None else ended.solo_weight,
-            is_dense=ended.is_last or is_solo,  # No round follows soon that could send the rest.
+            ended.participation.num_workers,
+            ended.participation.staleness,
+            is_dense=ended.is_last,  # No round follows that could send the rest.
             max_change=ended.summary.max_change,
             evaluate=self._evaluate_live_weights if self.can_evaluate else None,
             num_tokens=ended.num_tokens,

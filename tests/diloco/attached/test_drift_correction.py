@@ -1,4 +1,4 @@
-"""Real workers that train together and then alone, on the same data or on contradicting data."""
+"""Real workers that train in turns, on the same data or on contradicting data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 import spikemesh
 from spikemesh.run.merged_weights import read_records
-from spikemesh.swarm.crdt import WEIGHT_ONE, Update
+from spikemesh.swarm.crdt import Update
 from tests import hang
 from tests.diloco.attached.support import Loop
 
@@ -46,42 +46,18 @@ def train_in_turns(loops: list[Puller], swarms: list[spikemesh.Swarm], num_round
         hang.wait_until(lambda: all(node.ledger.records.num_visible >= expected for node in nodes), lambda: "no update")  # noqa: B023
 
 
-@pytest.mark.parametrize(
-    ("who_goes_on", "is_different"),
-    [("same worker", False), ("same worker", True), ("restarted worker", True), ("newcomer", True)],
-)
-def test_lone_worker_takes_over_slowly_only_if_the_data_differs(
-    tmp_path: Path, who_goes_on: str, *, is_different: bool
-) -> None:
+@pytest.mark.parametrize("is_different", [False, True])
+def test_workers_disagree_only_if_their_data_differs(tmp_path: Path, *, is_different: bool) -> None:
     stayer = Puller(0)
     leaver = Puller(1 if is_different else 0)
-    buckets = [tmp_path / "bucket"]
-    swarm = stayer.attach(tmp_path / "stayer", buckets=buckets)
-    ticket = swarm.invite()
-    with leaver.attach(ticket, folder=tmp_path / "leaver") as other:
-        train_in_turns([stayer, leaver], [swarm, other], NUM_SHARED_ROUNDS)
-    node = swarm._node._service.session.node  # type: ignore[union-attr]
-    hang.wait_until(lambda: not any(peer.is_training for peer in node.find_members()), lambda: "it has not left")
-    if who_goes_on != "same worker":
-        swarm.close()
-        stayer = Puller(0)
-        if who_goes_on == "newcomer":
-            swarm = stayer.attach(ticket, folder=tmp_path / "newcomer", buckets=buckets)
-        else:
-            swarm = stayer.attach(tmp_path / "stayer")
-    num_shared = len(read_updates(swarm))
-    shared_loss = stayer.compute_loss()
-    with swarm:
+    with stayer.attach(tmp_path / "stayer") as swarm:
+        with leaver.attach(swarm.invite(), folder=tmp_path / "leaver") as other:
+            train_in_turns([stayer, leaver], [swarm, other], NUM_SHARED_ROUNDS)
+        shared_loss = stayer.compute_loss()
         stayer.train(100 * ROUND_STEPS)
 
-    updates = read_updates(swarm)
-    assert any(update.disagrees for update in updates) == is_different
-    solo_weights = [update.weight / WEIGHT_ONE for update in updates[num_shared:]]
-    if is_different:
-        assert len(solo_weights) < 10 and max(solo_weights) < 0.6
-    else:
-        assert len(solo_weights) > 90 and solo_weights[-1] == 1
-    assert stayer.compute_loss() < shared_loss / 10, "it must still learn its own data in the end"
+    assert any(update.disagrees for update in read_updates(swarm)) == is_different
+    assert stayer.compute_loss() < shared_loss / 10, "the correction must not keep a lone worker from learning"
 
 
 def test_retracted_poison_does_not_return_through_the_drift(tmp_path: Path) -> None:

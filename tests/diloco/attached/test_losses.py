@@ -91,7 +91,6 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
                 has_trained.wait(0.01)
             ada.train(200)
             if is_split:
-                # The length of a solo round depends on how many steps came before it.
                 hang.wait_until(
                     lambda: has_ada_trained_alone(folder),
                     lambda: find_rises(folder),
@@ -151,4 +150,4 @@ def test_final_weights_are_measured_although_no_check_is_due(
     (rise,) = swarm.run.statistics().worker.notices
     assert rise.code == Code.LOSS_RISEN and "ada" in rise.fields["names"]
     assert find_logged(caplog, Code.FINAL_LOSS_RISEN)
-    assert not find_logged(caplog, Code.JOINED_WITH_OTHER_DATA, Code.SOLO_ROUND_STARTED), "another worker was training"
+    assert not find_logged(caplog, Code.JOINED_WITH_OTHER_DATA), "another worker was training"

@@ -28,8 +28,7 @@ def test_example_survives_a_kill(tmp_path: Path, name: str) -> None:
     outcomes = run_workers(EXAMPLES[name], tmp_path, num_workers=2, num_steps=5, kill_after_updates=1, options=options)
     assert outcomes[0].digest == outcomes[1].digest and outcomes[0].loss == pytest.approx(outcomes[1].loss, rel=0.2)
     counts = [member.num_updates for member in spikemesh.open(tmp_path / "worker-0").members().members]
-    # Rounds this short can disagree, and a worker that is alone then joins its last two rounds into a solo round.
-    assert len(counts) == 2 and set(counts) <= {2, 3}
+    assert counts == [3, 3]
     assert count_added_lines(EXAMPLES[name]) <= 3
 
 

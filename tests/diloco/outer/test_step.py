@@ -39,7 +39,6 @@ def test_known_weights() -> None:
     assert compute_update_weight(1.0, 4) == WEIGHT_ONE / 4, "dense updates are averaged"
     assert compute_update_weight(1.0, 4, staleness=4) == WEIGHT_ONE / 4, "a slow worker counts fully"
     assert compute_update_weight(1.0, 4, staleness=9) == WEIGHT_ONE / 8
-    assert compute_update_weight(1.0, 4, scale=5) == WEIGHT_ONE
     assert compute_update_weight(1 / 64, 4) > 2 / 3 * WEIGHT_ONE, "sparse updates are hardly diluted"
     for signers, staleness in ((0, 0.0), (1, -1.0), (1, float("nan"))):
         with pytest.raises(ValueError):

@@ -100,7 +100,7 @@ class Drift:
             self._values.write(DRIFT_BYTES * span.start, bytes(DRIFT_BYTES * (span.stop - span.start)))
 
     def cancel(self, total_weight: float) -> None:
-        """Subtract the drift from the local update. All workers must do so, or those that do not would take over the model.
+        """Subtract the drift from the local update. A worker that did not would take over the model.
 
         Args:
             total_weight: The sum of the weights, each at most 1, of the updates that have reached the merged weights

@@ -165,7 +165,6 @@ class OuterOptimizer:
         num_workers: int,
         staleness: float = 0.0,
         *,
-        weight_scale: float = 1.0,
         is_dense: bool = False,
         max_change: float = math.inf,
         evaluate: Callable[[], float | None] | None = None,
@@ -182,7 +181,6 @@ class OuterOptimizer:
                 update's `weight`.
             staleness: How many rounds this worker fell behind the others during this round. A large staleness
                 lowers the update's `weight`.
-            weight_scale: A further factor of the `weight`, which never exceeds 1.
             is_dense: Whether to send all changes, instead of the config's fraction.
             max_change: The largest plausible root-mean-square change of the parameters in this round, after dividing
                 each by its learning-rate multiplier. A larger update is withheld.
@@ -196,7 +194,7 @@ class OuterOptimizer:
         """
         fraction = 1.0 if is_dense else self.config.topk_fraction
         size = self.num_coordinates
-        weight = compute_update_weight(fraction, num_workers, staleness, weight_scale)
+        weight = compute_update_weight(fraction, num_workers, staleness)
 
         # The first pass over the weights measures the changes, and finds the threshold for the largest ones.
         top_k = TiledTopK(fraction)

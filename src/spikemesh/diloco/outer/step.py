@@ -68,7 +68,7 @@ def estimate_senders(topk_fraction: float, num_workers: int) -> float:
     return 1 + (num_workers - 1) * min(1.0, 1.26 * math.sqrt(topk_fraction))
 
 
-def compute_update_weight(topk_fraction: float, num_workers: int, staleness: float = 0.0, scale: float = 1.0) -> int:
+def compute_update_weight(topk_fraction: float, num_workers: int, staleness: float = 0.0) -> int:
     """Compute the coefficient by which every node multiplies an update when merging it.
 
     The weight averages each change over its senders. Dividing by `num_workers` instead would dilute sparse updates.
@@ -77,7 +77,6 @@ def compute_update_weight(topk_fraction: float, num_workers: int, staleness: flo
         topk_fraction: The fraction of the parameters that each update changes.
         num_workers: The number of active workers, including the sender.
         staleness: How many rounds the sender fell behind the other workers while it trained this update.
-        scale: A further factor.
 
     Returns:
         An integer from 1 to `WEIGHT_ONE`, which means 1.0.
@@ -85,8 +84,8 @@ def compute_update_weight(topk_fraction: float, num_workers: int, staleness: flo
     if num_workers < 1 or not staleness >= 0:
         raise ValueError(f"expected num_workers >= 1 and staleness >= 0, got {num_workers} and {staleness}")
     discount = min(1.0, FULL_WEIGHT_ROUNDS / (1 + staleness))
-    weight = scale * discount / estimate_senders(topk_fraction, num_workers)
-    return min(max(1, round(WEIGHT_ONE * weight)), WEIGHT_ONE)
+    weight = discount / estimate_senders(topk_fraction, num_workers)
+    return max(1, round(WEIGHT_ONE * weight))
 
 
 def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) -> float:
