@@ -239,3 +239,23 @@ def test_valid_buffers_need_a_member_and_a_run_that_has_them() -> None:
     body = replace(Manifest.initial(GENESIS, RUN_ID).body, signer=peer_id(0), buffers=BlobRef.describe(VALID))
     with pytest.raises(ModerationError, match="size of the buffers"):
         sign_manifest(body, GENESIS, make_identity(0).private_key)
+
+
+def test_resealing_keeps_the_later_buffers_and_drops_the_retracted_ones() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        await mesh.join(1, budget_bytes=0)
+        await mesh.decide(AddSealer(peer_id(1)))
+        retracted = await publish(mesh, 0, var=POISON)
+        await settle(mesh, 1)
+        await mesh.stop(0)
+        for count in range(60):
+            await publish(mesh, 1, count=count)
+            if count % 10 == 9:
+                await mesh.seal(1)
+        await mesh.join(0, is_connected=False)
+        await mesh.decide(Retract((retracted.id,)))
+        await mesh.connect(0)
+        assert await settle(mesh, 60) == make_buffers(count=59)
+
+    run_in_mesh("gossip", scenario, genesis=BUFFER_GENESIS)
