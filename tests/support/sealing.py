@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt import Manifest, RecordSet, Update
-from spikemesh.swarm.crdt.moderation import Action, decide, seal
+from spikemesh.swarm.crdt.moderation import Action, decide
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft

@@ -181,7 +181,8 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     size = genesis.num_coordinates
     chunks = records.manifest.body.chunks
-    tail = ((read_stored_delta(folder, r.body.delta_hash, genesis), r.body.weight) for r in records.unsealed.values())
+    weighted = (record for record in records.unsealed.values() if record.weight)
+    tail = ((read_stored_delta(folder, record.body.delta_hash, genesis), record.weight) for record in weighted)
     total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
     theta = _materialize(folder, genesis, total)
     buffers = _fold_buffers(folder, genesis, records) if genesis.buffers else NO_BUFFERS

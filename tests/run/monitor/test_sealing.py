@@ -18,7 +18,8 @@ from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
-from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, decide, seal
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, decide
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import sealer

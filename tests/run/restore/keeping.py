@@ -13,7 +13,7 @@ from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import DAY_S, RestorePoint, list_pins, list_points
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, RecordSet
-from spikemesh.swarm.crdt.moderation import seal
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft

@@ -20,7 +20,7 @@ from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.moderation import AddInvite
-from spikemesh.swarm.crdt.moderation import seal as draft_seal
+from spikemesh.swarm.crdt.sealing import seal as draft_seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import get_blob_path
 from tests.run.pruning_node import contribute, seal

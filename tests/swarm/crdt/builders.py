@@ -22,7 +22,8 @@ from spikemesh.swarm.crdt import (
     SignedManifest,
     Update,
 )
-from spikemesh.swarm.crdt.moderation import Action, Draft, decide, seal
+from spikemesh.swarm.crdt.moderation import Action, Draft, decide
+from spikemesh.swarm.crdt.sealing import seal
 from tests.support.deltas import Delta
 from tests.support.sim.fixtures import GENESIS, RUN_ID
 

@@ -22,7 +22,7 @@ from spikemesh.swarm.codec.pages import MemoryKeyTable, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import BlobRef, Guest, History, Manifest, Record, RecordSet, Removal, iter_terms
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
-from spikemesh.swarm.crdt.moderation import seal
+from spikemesh.swarm.crdt.sealing import seal
 from tests.support.sim.fixtures import RUN_ID
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_manifest, make_record
 

@@ -15,7 +15,8 @@ from spikemesh.notices import Code
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Guest, Manifest, Record
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, seal
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.store import get_blob_path

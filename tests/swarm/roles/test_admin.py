@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from spikemesh.swarm.crdt.moderation import AddInvite, AddSealer, BanKey, RemoveSealer, Retract, Rollback, seal
+from spikemesh.swarm.crdt.moderation import AddInvite, AddSealer, BanKey, RemoveSealer, Retract, Rollback
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update, peer_id

@@ -317,6 +317,7 @@ class RoundManager:
             seq=self._seq + 1,
             round=self.num_completed + 1,
             clock=self.records.next_clock,
+            version_vector=self.records.make_version_vector(self._node.id),
             num_tokens=result.num_tokens,
             step=result.step,
             time_s=int(self._node.clock.time_s()),

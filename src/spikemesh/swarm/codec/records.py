@@ -30,6 +30,7 @@ from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_str
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
+from spikemesh.swarm.crdt.branches import MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
 from spikemesh.utils.coordinates import TensorSpec
 
@@ -41,8 +42,8 @@ DOMAIN = b"spikemesh/4 record\0"
 
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
-MAX_RECORD_BYTES = 1024
-"""Upper bound on the size of an encoded record, including its signature."""
+MAX_RECORD_BYTES = 2720
+"""Upper bound on the size of an encoded record, including its signature and 2,048 bytes of version vector."""
 
 MAX_LABEL_CHARS = 32
 """Maximum length of the name of a node or an invite."""
@@ -206,6 +207,12 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from check_range("seq", body.seq, 1, MAX_COUNTER)
     yield from check_range("round", body.round, 1, MAX_ROUNDS)
     yield from check_range("clock", body.clock, 0, MAX_COUNTER)
+    if body.version_vector is not None:
+        num_entries, remainder = divmod(len(body.version_vector), VECTOR_ENTRY.size)
+        if remainder or num_entries > MAX_WORKERS:
+            yield f"a version vector must have at most {MAX_WORKERS} entries of {VECTOR_ENTRY.size} bytes"
+        if body.guest is not None:
+            yield "a guest's update must not have a version vector"
     yield from check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)
     yield from check_range("step", body.step, 0, MAX_COUNTER)
     yield from check_range("time_s", body.time_s, 0, MAX_COUNTER)

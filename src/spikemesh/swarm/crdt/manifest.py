@@ -155,6 +155,13 @@ class Manifest:
         """Return whether the update with this id is sealed."""
         return any(self.get_removal(position) is None for position in self.history.find_id(record_id))
 
+    def find_visible(self, record_id: bytes) -> Record | None:
+        """Return the sealed update with this id, which has its share."""
+        for position in self.history.find_id(record_id):
+            if self.get_removal(position) is None:
+                return self.history[position]
+        return None
+
     def leaves_room_for(self, record: Record) -> bool:
         """Return whether the history and the rollback id allow `record` to count in addition to the sealed updates.
 
@@ -199,16 +206,20 @@ class Manifest:
                     yield from self.iter_entries(start, stop)
         yield from self.iter_entries(num_common)
 
-    def iter_gained(self, other: Manifest) -> Iterator[Record]:
-        """Yield the updates that this manifest seals and `other` does not, in order and once each.
+    def iter_changed(self, other: Manifest) -> Iterator[Record]:
+        """Yield the sealed updates that `other` may lack or give another share, in order and once each.
 
         A dishonest sealer could otherwise list an update many times, so that retracting it would subtract it as often.
         """
         seen = set[bytes]()
         for _, record, removal in self.iter_differences(other):
-            if removal is None and record.id not in seen and not other.is_visible(record.id):
+            if removal is None and record.id not in seen:
                 seen.add(record.id)
                 yield record
+
+    def iter_gained(self, other: Manifest) -> Iterator[Record]:
+        """Yield the updates that this manifest seals and `other` does not, in order and once each."""
+        return (record for record in self.iter_changed(other) if not other.is_visible(record.id))
 
     @cached_property
     def tallies(self) -> Tallies:

@@ -25,9 +25,10 @@ from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.history import History
-from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, SignedManifest, hash_removals
+from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
+from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, make_manifest, restore_rivals, seal
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
 MAX_EXEMPT = 256
@@ -102,14 +103,10 @@ class _Effects(NamedTuple):
     retracted_workers: frozenset[bytes] = frozenset()
 
 
-def seal(records: RecordSet, signer: bytes) -> Manifest:
-    """Return a draft of the manifest that appends the visible updates of the tail to the history."""
-    history = records.manifest.history.extend(records.unsealed.values())
-    return _make_manifest(replace(records.manifest.body, signer=signer), history)
-
-
-def decide(records: RecordSet, action: Action) -> Draft:
+def decide(records: RecordSet, action: Action, has_delta: HasDelta = lambda _: True) -> Draft:
     """Return the result of `action`. Removing updates or a sealer takes a history reset, which seals the tail.
+
+    Removing a branch of a partition also restores the shares of its rivals, as far as `has_delta` allows.
 
     Raises:
         ModerationError: If the action names something that does not exist, has been done already, or would leave the
@@ -118,11 +115,11 @@ def decide(records: RecordSet, action: Action) -> Draft:
     effects = _find_effects(records, action)
 
     # Removals are ranges of positions in the history. Sealing the tail first gives every update a position.
-    sealed = seal(records, records.roster.admin)
+    sealed = seal(records, records.roster.admin, has_delta)
     if isinstance(action, Rollback):
         first = _find_positions(sealed, action.id)[0]
         rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
-        return _draft_reset(records, effects, rolled_back, "rollback")
+        return _draft_reset(records, effects, restore_rivals(sealed, rolled_back, has_delta), "rollback")
     positions = []
     if isinstance(action, Retract):
         positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
@@ -131,7 +128,8 @@ def decide(records: RecordSet, action: Action) -> Draft:
             if removal is None and record.body.worker in effects.retracted_workers:
                 positions.append(position)
     if positions or effects.removed_sealers:
-        return _draft_reset(records, effects, _remove(sealed, positions, "retracted"), "retraction")
+        retracted = _remove(sealed, positions, "retracted")
+        return _draft_reset(records, effects, restore_rivals(sealed, retracted, has_delta), "retraction")
 
     # The model stays as it is, so the current manifest remains in force, and the sealed draft is not used.
     decision = Decision.draft(_add_exemptions(records, effects.body, effects))
@@ -148,12 +146,12 @@ def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None
         action: A further action, of which only the effects on keys apply, such as the removal of a sealer.
     """
     effects = _Effects(_start_decision(records)) if action is None else _find_effects(records, action)
-    wanted = seal(earlier, records.roster.admin)
+    wanted = append_tail(earlier, records.roster.admin)
     if effects.removed_sealers:
         # The sealer may have padded the history with any number of records, so drop everything after `earlier`.
         return _draft_reset(records, effects, wanted, "restore")
     # The later updates stay in the history, marked as rolled back, so that the log still shows them.
-    restored = _replay(seal(records, records.roster.admin), wanted)
+    restored = _replay(append_tail(records, records.roster.admin), wanted)
     return _draft_reset(records, effects, restored, "restore")
 
 
@@ -296,12 +294,7 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
     body = replace(effects.body, num_updates=len(manifest.history), reset=reset)
     decision = Decision.draft(_add_exemptions(records, body, effects))
     first = replace(manifest.body, reset=decision.reset_ref, rollback_id=reset.rollback_id)
-    return Draft(decision, RecordSet(roster.insert([decision]), _make_manifest(first, manifest.history)))
-
-
-def _make_manifest(body: ManifestBody, history: History) -> Manifest:
-    body = replace(body, num_updates=len(history), pages=history.describe_pages(len(history)))
-    return Manifest(SignedManifest(b"", body, b""), history)
+    return Draft(decision, RecordSet(roster.insert([decision]), make_manifest(first, manifest.history)))
 
 
 def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:
@@ -323,7 +316,7 @@ def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason)
 
 
 def _replay(current: Manifest, wanted: Manifest) -> Manifest:
-    """Return a draft in which exactly the updates of `wanted` count, and whose history extends `current`'s."""
+    """Return a draft in which exactly the updates of `wanted` count, and whose history keeps `current`'s."""
     # Both histories start alike. After that, `wanted` may seal updates that `current` has elsewhere or not at all.
     num_common = current.history.count_common(wanted.history)
     later = {entry.record.id: entry.record for entry in wanted.iter_entries(num_common) if entry.removal is None}
@@ -339,7 +332,14 @@ def _replay(current: Manifest, wanted: Manifest) -> Manifest:
             if entry.record.id not in later:
                 yield Removal(entry.position, entry.position + 1, entry.removal or "rolled back")
 
-    return _with_removals(current.body, current.history.extend(missing), iter_removals())
+    # The saved sum has the shares of `wanted`, and a partition that has healed since may have changed them.
+    history = current.history
+    for position, record, _ in current.iter_entries(num_common):
+        if later.get(record.id, record).share != record.share:
+            rest = [later.get(old.id, old) for old in history.iter_range(position, len(history))]
+            history = history.truncate(position).extend(rest)
+            break
+    return _with_removals(current.body, history.extend(missing), iter_removals())
 
 
 def _with_removals(body: ManifestBody, history: History, ascending: Iterable[Removal]) -> Manifest:
@@ -350,4 +350,4 @@ def _with_removals(body: ManifestBody, history: History, ascending: Iterable[Rem
         if removals and removals[-1].stop == start and removals[-1].reason == removal.reason:
             start = removals.pop().start
         removals.append(Removal(start, removal.stop, removal.reason))
-    return _make_manifest(replace(body, removals=tuple(removals)), history)
+    return make_manifest(replace(body, removals=tuple(removals)), history)

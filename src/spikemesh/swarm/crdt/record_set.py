@@ -2,7 +2,8 @@
 
 An update that counts is *visible*. It is either *sealed*, which means that the manifest's history lists it and the
 admin has not removed it, or it is in the tail. Visibility depends only on the content of the set, and not on the order
-of arrival, so nodes with equal sets have equal models.
+of arrival, so nodes with equal sets have equal models. The same holds for the *shares* with which the updates of
+workers who have lost contact are averaged (see `branches`).
 
 Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
 observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. The admin's decisions (the *roster*) form a
@@ -15,14 +16,16 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 
+import msgspec
 from blake3 import blake3
 
+from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_waiting
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
-from spikemesh.swarm.crdt.records import MAX_COUNTER, Genesis, Record, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
 from spikemesh.swarm.crdt.tallies import get_order
 
@@ -63,7 +66,7 @@ class RecordSet:
 
     def insert(self, records: Iterable[Record]) -> RecordSet:
         """Return a set that also contains those of `records` that it accepts, or this set itself if there are none."""
-        new = {record.id: record for record in records if self.accepts(record)}
+        new = {record.id: _with_share(record, FULL_SHARE) for record in records if self.accepts(record)}
         return RecordSet(self.roster, self.manifest, {**self.tail, **new}) if new else self
 
     def with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
@@ -124,7 +127,7 @@ class RecordSet:
 
     @cached_property
     def unsealed(self) -> Mapping[bytes, Record]:
-        """The visible updates of the tail, by id.
+        """The visible updates of the tail, by id and with their shares.
 
         They are sorted by Lamport clock, and then by arrival. An update thus comes after those that it was computed
         from, so a rollback to one update also removes everything that builds on it.
@@ -137,14 +140,31 @@ class RecordSet:
                 delta_hash = record.body.delta_hash
                 lowest_ids[delta_hash] = min(record.id, lowest_ids.get(delta_hash, record.id))
         ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
+        shares = compute_shares(record for record in ordered if record.id not in self.waiting)
+        shares.update(dict.fromkeys(self.waiting, 0))
         return {
-            record.id: record
+            record.id: _with_share(record, shares.get(record.id, FULL_SHARE))
             for record in ordered
             if record.body.guest is None or record.id == lowest_ids[record.body.delta_hash]
         }
 
+    @cached_property
+    def waiting(self) -> frozenset[bytes]:
+        """The ids of the tail's updates that conflict with a sealed branch. Their share is 0 until the next seal."""
+
+        def iter_sealed_latest() -> Iterator[Update]:
+            for tally in self.manifest.tallies.workers.values():
+                if tally.num_updates:
+                    yield tally.latest
+
+        return find_waiting(self.tail.values(), iter_sealed_latest())
+
     def is_visible(self, record_id: bytes) -> bool:
         return record_id in self.unsealed or self.manifest.is_visible(record_id)
+
+    def find_visible(self, record_id: bytes) -> Record | None:
+        """Return the visible update with this id, which has its share."""
+        return self.unsealed.get(record_id) or self.manifest.find_visible(record_id)
 
     @property
     def num_visible(self) -> int:
@@ -162,14 +182,13 @@ class RecordSet:
             if entry.removal is None:
                 yield entry.record
 
+    def iter_changed(self, other: RecordSet) -> Iterator[Record]:
+        """Yield the visible updates that `other` may lack or give another share, in log order."""
+        return chain(self.manifest.iter_changed(other.manifest), self.unsealed.values())
+
     def iter_gained(self, other: RecordSet) -> Iterator[Record]:
         """Yield the updates that are visible here and not in `other`, in log order."""
-        for record in self.manifest.iter_gained(other.manifest):
-            if record.id not in other.unsealed:
-                yield record
-        for record in self.unsealed.values():
-            if not other.is_visible(record.id):
-                yield record
+        return (record for record in self.iter_changed(other) if not other.is_visible(record.id))
 
     def find_by_delta(self, delta_hash: bytes) -> Update | None:
         """Return an update with this delta, even if it was removed."""
@@ -253,3 +272,18 @@ class RecordSet:
         clocks = [record.body.clock for record in self.tail.values()]
         highest = max([len(self.manifest.history), *clocks])
         return min(MAX_COUNTER, highest + 1)
+
+    def make_version_vector(self, signer: bytes) -> bytes:
+        """Return the version vector for a new update of `signer` that was trained on this set."""
+        # An update that the admin has removed counts as merged, because it is no sign of lost contact.
+        tallies = self.manifest.tallies.workers
+        latest = {key: msgspec.structs.replace(tally.latest, seq=tally.max_seq) for key, tally in tallies.items()}
+        for key, update in self._latest_unsealed.items():
+            if key not in latest or update.seq > latest[key].seq:
+                latest[key] = update
+        latest.pop(signer, None)
+        return encode_version_vector(latest.values())
+
+
+def _with_share(record: Record, share: int) -> Record:
+    return record if record.share == share else replace(record, share=share)

@@ -19,6 +19,12 @@ from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
+FULL_SHARE = 16
+"""The value of `Record.share` with which an update has its full weight.
+
+Shares are coarse, because a node must add an update's delta again whenever its share changes.
+"""
+
 MAX_COUNTER = 1 << 48
 """The largest sequence number, clock, rollback id, reset number or Unix time."""
 
@@ -126,7 +132,7 @@ class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
     """The body of a record. It adds a weighted delta to the accumulator.
 
-    The fields from `seq` on do not affect the accumulator.
+    The fields from `seq` on affect the accumulator only after a partition, through `Record.share`.
 
     Attributes:
         run_id: Hash of the run's genesis.
@@ -142,6 +148,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         round: The round that produced the delta, counted from 1. A joining node uses this number to estimate
             how far the run has progressed.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
+        version_vector: For each other member, the sequence number of the newest update that the signer had merged, as
+            encoded by `branches.encode_version_vector`. An update without one, such as a guest's, is on no branch.
         num_tokens: Number of tokens that the round trained on.
         step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.
         time_s: Unix time of signing, by the signer's clock.
@@ -161,6 +169,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     seq: int
     round: int
     clock: int = 0
+    version_vector: bytes | None = None
     num_tokens: int
     step: int = 0
     time_s: int = 0
@@ -182,8 +191,16 @@ class Record:
         id: BLAKE3 hash of `wire`.
         body: The decoded update.
         wire: The signature and the encoded body, as they are sent and stored.
+        share: How much of its signed weight the update has, from 0 to `FULL_SHARE`. It is lower if the update is on one
+            of several branches that are averaged. Only the history and `RecordSet.unsealed` set it.
     """
 
     id: bytes
     body: Update
     wire: bytes
+    share: int = FULL_SHARE
+
+    @property
+    def weight(self) -> int:
+        """The multiplier of the delta in the accumulator, in units of `1 / WEIGHT_ONE`."""
+        return self.body.weight * self.share // FULL_SHARE

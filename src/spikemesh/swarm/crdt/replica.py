@@ -61,9 +61,14 @@ class Replica:
 def iter_terms(before: State, after: State) -> Iterator[Term]:
     """Yield the terms that turn the sum of the visible updates of `before` into the sum for `after`.
 
-    An update can also stop counting, for example after a ban, or when a duplicate of a guest's update replaces it.
+    An update can also stop counting, for example after a ban, or when a duplicate of a guest's update replaces it. Its
+    share changes when a rival branch arrives.
     """
-    for record in after.iter_gained(before):
-        yield record.body, record.body.weight
+    for record in after.iter_changed(before):
+        old = before.find_visible(record.id)
+        change = record.weight if old is None else record.weight - old.weight
+        if change:
+            yield record.body, change
     for record in before.iter_gained(after):
-        yield record.body, -record.body.weight
+        if record.weight:
+            yield record.body, -record.weight

@@ -118,10 +118,15 @@ class StoredSums:
         """Return `replica` with these records. `deltas` holds their validated deltas by hash."""
 
         def load(update: Update) -> PackedDelta:
-            blob = deltas[update.delta_hash]
+            blob = deltas.get(update.delta_hash)
+            if blob is None:  # The new records have changed the share of an older one.
+                return self.load_delta(update)
             return open_delta(blob, num_coordinates=self._num_coordinates, max_buffer_bytes=self.buffers.max_bytes)
 
-        return replica.insert(records, load, self.buffers.loader)
+        try:
+            return replica.insert(records, load, self.buffers.loader)
+        except (BlobMissing, StoreCorrupt):  # The older delta is lost, so leave its record out until it is repaired.
+            return self.build_replica(replica.records.insert(records))
 
     def build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:
         """Add the tail to the stored sealed accumulator, dropping each record whose delta is unusable.
@@ -139,11 +144,13 @@ class StoredSums:
                 except (BlobMissing, StoreCorrupt, InvalidData):
                     unusable.add(record.body.delta_hash)
                     continue
-                yield delta, record.body.weight
+                if record.weight:
+                    yield delta, record.weight
 
         total = self.open_sealed(records.manifest).accumulate(load_tail())
+        if unusable:  # The other records may have other shares without these, so start again.
+            tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
+            return self.build_replica(RecordSet(records.roster, records.manifest, tail), known)
         # Without `detach`, the sum would go on reading stored chunks, which the next manifest deletes.
         total = known if known is not None and total == known else self._pool.detach(total)
-        tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
-        usable = RecordSet(records.roster, records.manifest, tail)
-        return Replica(usable, total, self.buffers.fold_tail(usable))
+        return Replica(records, total, self.buffers.fold_tail(records))

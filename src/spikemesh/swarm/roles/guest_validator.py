@@ -237,6 +237,7 @@ class GuestValidator:
             weight=weight,
             round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
+            version_vector=None,
             time_s=int(self._context.clock.time_s()),
             loss_change=loss_after - loss_before,
         )

@@ -15,7 +15,7 @@ from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
-from spikemesh.swarm.crdt.moderation import seal
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -72,7 +72,7 @@ class Sealer:
         if not self._context.is_sealer or not (records.tail or _has_void_manifest(records)):
             return False
         identity = self._context.identity
-        draft = seal(records, identity.id)
+        draft = seal(records, identity.id, ledger.store.blobs.has)
         try:
             return ledger.adopt(sign_draft(ledger, draft, ledger.seal(draft), identity))
         except (BlobMissing, StoreCorrupt) as error:
@@ -123,9 +123,10 @@ class Sealer:
 
 
 def is_seal_due(ledger: Ledger) -> bool:
-    """Return whether the tail is large enough to be sealed."""
+    """Return whether the tail is large enough to be sealed, or has a branch that waits for a sealer to average it."""
     records = ledger.records
-    return records.tail_bytes > SEAL_DELTAS * ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
+    is_large = records.tail_bytes > SEAL_DELTAS * ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
+    return is_large or bool(records.waiting)
 
 
 def compute_turn_s(ledger: Ledger) -> float:

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import Decision, Guest, History, Manifest, Record, make_push, respond
-from spikemesh.swarm.crdt.moderation import Action, Rollback, seal
+from spikemesh.swarm.crdt.moderation import Action, Rollback
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles import admin
 from tests.swarm.crdt.builders import GENESIS, finish_decision, make_record
 from tests.swarm.crdt.model.invariants import Change, check_change, require
