@@ -1,6 +1,6 @@
 """Decode the history's *pages*, and find records in them without reading them all.
 
-A page is a file with 256 consecutive *records* (signed updates), each preceded by its length and its share. For each
+A page is a file with 256 consecutive *records* (signed updates), each preceded by its length in two bytes. For each
 arriving update, a node must know whether the history already has that record or its delta. `PageIndex` answers this
 from a `KeyTable`, which maps a *key* (derived from a record's id or its delta's hash) to a `Location`: the start of a
 page's hash, and the record's offset on that page. Only full pages are indexed, as `History` holds the rest in memory.
@@ -9,7 +9,6 @@ page's hash, and the record's offset on that page. Only full pages are indexed, 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import threading
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import lru_cache
@@ -18,11 +17,10 @@ from typing import Protocol
 from spikemesh.errors import InvalidData, StoreCorrupt
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES, decode_stored_record
 from spikemesh.swarm.crdt import BlobRef, History, ManifestBody, Record
-from spikemesh.swarm.crdt.history import KEY_BYTES, PAGE_RECORDS, RECORD_PREFIX, Location, list_keys
-from spikemesh.swarm.crdt.records import FULL_SHARE
+from spikemesh.swarm.crdt.history import KEY_BYTES, PAGE_RECORDS, Location, list_keys
 from spikemesh.utils.files.scratch import Blob
 
-MAX_PAGE_BYTES = PAGE_RECORDS * (RECORD_PREFIX.size + MAX_RECORD_BYTES)
+MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
 
 CACHED_PAGES = 32
 PAGES_PER_BATCH = 128
@@ -34,17 +32,11 @@ def unpack_records(data: Blob, run_id: bytes) -> tuple[Record, ...]:
     records = list[Record]()
     start = 0
     while start < len(data):
-        record_start = start + RECORD_PREFIX.size
-        if record_start > len(data):
-            raise InvalidData(f"the record at byte {start} is truncated")
-        record_bytes, share = RECORD_PREFIX.unpack(data[start:record_start])
-        end = record_start + record_bytes
+        record_bytes = int.from_bytes(data[start : start + 2], "little")
+        end = start + 2 + record_bytes
         if end > len(data):
             raise InvalidData(f"the record at byte {start} is truncated")
-        if share > FULL_SHARE:
-            raise InvalidData(f"the share of the record at byte {start} must lie in 0..{FULL_SHARE}, got {share}")
-        record = decode_stored_record(bytes(data[record_start:end]), run_id=run_id)
-        records.append(record if share == FULL_SHARE else dataclasses.replace(record, share=share))
+        records.append(decode_stored_record(bytes(data[start + 2 : end]), run_id=run_id))
         start = end
     return tuple(records)
 

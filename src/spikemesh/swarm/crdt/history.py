@@ -10,7 +10,6 @@ ignores.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,9 +22,6 @@ from spikemesh.swarm.crdt.records import Record
 
 PAGE_RECORDS = 256
 """The number of records on a page. Only the last page may have fewer."""
-
-RECORD_PREFIX = struct.Struct("<HB")
-"""What precedes each record on a page: its length in bytes, and its share."""
 
 KEY_BYTES = 16
 """The size of an index's keys and page names. A key has 120 bits of hash, so a collision takes about 2**60 hashes."""
@@ -89,12 +85,6 @@ class History:
         """Return a history that ends with `records`."""
         return History((*self.recent, *records), self.pages, self.index)
 
-    def truncate(self, length: int) -> History:
-        """Return a history of the first `length` records."""
-        pages = self.pages[: length // PAGE_RECORDS]
-        recent = tuple(self.iter_range(len(pages) * PAGE_RECORDS, length))
-        return History(recent, pages, self.index)
-
     def get_page(self, number: int) -> Sequence[Record]:
         """Return the records on one page."""
         if number < len(self.pages):
@@ -121,7 +111,7 @@ class History:
         return self._find(_make_delta_key(delta_hash))
 
     def count_common(self, other: History) -> int:
-        """Return the length of the longest prefix in which both histories have the same records and shares."""
+        """Return the length of the longest prefix that both histories share."""
         if other is self:
             return len(self)
         count = 0
@@ -131,7 +121,7 @@ class History:
             count += PAGE_RECORDS
         stop = min(len(self), len(other))
         for own, theirs in zip(self.iter_range(count, stop), other.iter_range(count, stop), strict=True):
-            if own.id != theirs.id or own.share != theirs.share:
+            if own.id != theirs.id:
                 break
             count += 1
         return count
@@ -188,5 +178,5 @@ def _make_delta_key(delta_hash: bytes) -> bytes:
 
 
 def pack_records(records: Iterable[Record]) -> bytes:
-    """Concatenate encoded records, prefixing each with its `RECORD_PREFIX`."""
-    return b"".join(RECORD_PREFIX.pack(len(record.wire), record.share) + record.wire for record in records)
+    """Concatenate encoded records, prefixing each with its length as a little-endian uint16."""
+    return b"".join(len(record.wire).to_bytes(2, "little") + record.wire for record in records)
