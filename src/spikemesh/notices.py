@@ -68,6 +68,8 @@ class Code(StrEnum):
     CATCH_UP_FAILED = auto()
     RECOMPUTED = auto()
     MODEL_REPLACED = auto()
+    BRANCHES_AVERAGED = auto()
+    BRANCH_DISCARDED = auto()
 
     # Events of the admin, sealers and guests
     DECISIONS_NOT_APPLIED = auto()
@@ -145,6 +147,7 @@ class Code(StrEnum):
     BUCKET_UNREACHABLE = auto()
     NO_SEALER_REACHABLE = auto()
     SEAL_OVERDUE = auto()
+    BRANCH_WAITING = auto()
     BUDGET_NEARLY_FULL = auto()
 
     # Conditions: problems of training

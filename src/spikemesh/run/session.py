@@ -119,8 +119,7 @@ class NodeSession:
 
         `worker` is the part of the node that trains, or None if the node does not train.
         """
-        last_role = None if self.last_stats is None else self.last_stats.role
-        announcer = Announcer(self.folder.path, last_role, uses_eval_data=self.model.make_evaluator is not None)
+        announcer = Announcer(self.folder.path, self.last_stats, uses_eval_data=self.model.make_evaluator is not None)
         try:
             while True:
                 for event in announcer.poll(self.write_status(worker)):

@@ -307,7 +307,13 @@ class Node:
         members = self._list_known_members() if wait_for_others else self.find_members()
         await asyncio.gather(*(self.gossip.greet(peer.address) for peer in self._drop_departed(members)))
         if wait_for_others:
-            while others := self._find_unfinished_members() + self.peers.list_untried():
+            while True:
+                # Averaging the branches of a partition changes the model, so it must not come after anybody has left.
+                if self.ledger.records.waiting:
+                    await self.sealer.seal()
+                others = self._find_unfinished_members() + self.peers.list_untried()
+                if not others:
+                    break
                 await asyncio.gather(*(self.gossip.greet(peer.address) for peer in others))
                 await self._exchange_briefly(others)
                 await self.clock.sleep(GREET_GRACE_S)
@@ -324,12 +330,17 @@ class Node:
         return [peer for peer in self.peers.list_recent(MAX_PEERS) if self.peers.is_member(peer.address.id)]
 
     def _find_unfinished_members(self) -> list[Peer]:
-        """Return the members that still train, and those that have finished and may still fetch what they lack."""
+        """Return the members that still train, and those that have finished but may still fetch or seal updates."""
         members = self._list_known_members()
         training = [peer for peer in members if peer.is_training]
         finished = self._drop_departed([peer for peer in members if not peer.is_training])
-        digest = self.ledger.records.digest
-        return training + [peer for peer in finished if peer.set_digest != digest and peer.failures < GONE_FAILURES]
+        records = self.ledger.records
+
+        def is_unfinished(peer: Peer) -> bool:
+            has_to_seal = bool(records.waiting) and peer.address.id in records.roster.sealers
+            return (has_to_seal or peer.set_digest != records.digest) and peer.failures < GONE_FAILURES
+
+        return training + [peer for peer in finished if is_unfinished(peer)]
 
     def _drop_departed(self, peers: list[Peer]) -> list[Peer]:
         """Leave out the peers that have shut down cleanly. Each request to one would delay the exit by a timeout."""

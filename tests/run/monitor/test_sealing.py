@@ -165,7 +165,7 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
 
 def test_node_that_was_named_while_offline_is_told() -> None:
     stats = make_statistics(role="sealer", sealing=SealingStatistics(validates_guests=True))
-    (event,) = Announcer(Path("/nonexistent"), last_role="member", uses_eval_data=True).poll(stats)
+    (event,) = Announcer(Path("/nonexistent"), make_statistics(role="member"), uses_eval_data=True).poll(stats)
     assert event.code == Code.SEALER_ROLE_GAINED and "--eval-data" in event.hint
     assert not list(Announcer(Path("/nonexistent")).poll(stats))
 

@@ -47,7 +47,8 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
         round: The worker's training round. For a guest's update, it is the round that the members had reached.
-        weight: The factor by which the update's delta is multiplied.
+        weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
+            update's branch.
         num_bytes: The size of the delta.
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
@@ -194,7 +195,7 @@ def read_log(
     loss_with = to_finite(evaluate(merged.theta))
     for record in newest_first:
         try:
-            subtract_update_(folder, merged, record.body)
+            add_update_(folder, merged, record.body, -record.weight)
         except BlobMissing:  # The node has deleted this delta, so older updates cannot be measured either.
             break
         loss_without = to_finite(evaluate(merged.theta))
@@ -224,7 +225,7 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         state=removal or "merged",
         time_s=body.time_s,
         round=body.round,
-        weight=body.weight / WEIGHT_ONE,
+        weight=record.weight / WEIGHT_ONE,
         num_bytes=body.delta_bytes,
         num_tokens=body.num_tokens,
         loss_change_nats=body.loss_change,
@@ -237,11 +238,11 @@ def _get_invite_name(roster: Roster, body: Update) -> str:
     return "" if invite is None else invite.name
 
 
-def subtract_update_(folder: RunFolder, merged: MergedWeights, body: Update) -> None:
-    """Subtract an update in float32. That is exact enough for a loss, and needs no second copy of the model."""
+def add_update_(folder: RunFolder, merged: MergedWeights, body: Update, weight: int) -> None:
+    """Add a weighted delta in float32. That is exact enough for a loss, and needs no second copy of the model."""
     delta = read_stored_delta(folder.path, body.delta_hash, merged.genesis).unpack()
     values = delta.dequantize(merged.genesis.fixed_point_exponent)
-    merged.theta[delta.indices] -= values * np.float32(body.weight / WEIGHT_ONE)
+    merged.theta[delta.indices] += values * np.float32(weight / WEIGHT_ONE)
 
 
 def to_finite(loss: float) -> float:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.admin.execution import Command, Reply
-from spikemesh.run.admin.history import subtract_update_, to_finite
+from spikemesh.run.admin.history import add_update_, to_finite
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
@@ -26,7 +26,7 @@ from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.restore.file import read_point_records, verify_point
 from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
 from spikemesh.run.restore.validation import validate_point
-from spikemesh.swarm.crdt import Genesis, Rank, RecordSet
+from spikemesh.swarm.crdt import Genesis, Rank, RecordSet, iter_terms
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
 from spikemesh.swarm.ledger.pins import WrongSum
 from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
@@ -131,9 +131,13 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
 def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -> Outcome:
     """Describe an action that subtracts updates, with the evaluation loss before and after it."""
     merged = read_merged_weights(folder.path)  # A running node may have more updates by now, so decide again.
-    after = decide(merged.records, action).records
-    removed = [record.body for record in merged.records.iter_gained(after)]
-    if not all(get_blob_path(folder.path / "blobs", body.delta_hash).exists() for body in removed):
+
+    def has_delta(delta_hash: bytes) -> bool:
+        return get_blob_path(folder.path / "blobs", delta_hash).exists()
+
+    after = decide(merged.records, action, has_delta).records
+    terms = list(iter_terms(merged.records, after))
+    if not all(has_delta(body.delta_hash) for body, _ in terms):
         raise make_beyond_archive_error()
     preview = compare(merged.records, after)
     evaluate = _find_evaluator(folder, model, merged.genesis)
@@ -142,8 +146,8 @@ def _preview_removal(folder: RunFolder, model: ModelFunctions, action: Action) -
 
     loss_before = to_finite(evaluate(merged.theta))
     try:
-        for body in removed:
-            subtract_update_(folder, merged, body)
+        for body, weight in terms:
+            add_update_(folder, merged, body, weight)
     except BlobMissing as error:
         raise make_beyond_archive_error() from error
     return replace(preview, loss_before_nats=loss_before, loss_after_nats=to_finite(evaluate(merged.theta)))

@@ -10,9 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.notices import Code, Notice
-from spikemesh.run.monitor.health import find_notices
+from spikemesh.run.monitor.health import ROLLBACK, find_notices
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.swarm.roles import Role
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
 
 POLLS_PER_PROGRESS_UPDATE = 120
@@ -35,23 +34,27 @@ class Announcer:
     """Compares successive statistics of the node in `folder`, and reports each change once.
 
     Args:
-        last_role: The role that the node had when it last stopped, if it has run before.
+        last: The node's statistics from when it last stopped, if it has run before.
         uses_eval_data: Whether the node would validate guests on its dataset if it became a sealer.
     """
 
-    def __init__(self, folder: Path, last_role: Role | None = None, *, uses_eval_data: bool = False) -> None:
+    def __init__(self, folder: Path, last: NodeStatistics | None = None, *, uses_eval_data: bool = False) -> None:
         self._folder = folder
-        self._role = last_role
+        self._role = None if last is None else last.role
         self._uses_eval_data = uses_eval_data
         self._topics: set[tuple[object, ...]] = set()  # Identifies the conditions that held at the last poll.
         self._was_paused = False
         self._retracted: tuple[str, ...] = ()
         self._num_removed: int | None = None
+        self._num_averaged = 0 if last is None else last.num_averaged
+        self._num_discarded = 0 if last is None else last.num_discarded
+        self._next_branch_poll = 0
         self._num_polls = 0
 
     def poll(self, stats: NodeStatistics) -> Iterator[Notice]:
         """Yield an event for each change since the previous call."""
         yield from self._poll_removals(stats)
+        yield from self._poll_branches(stats)
         yield from self._poll_role(stats)
         yield from self._poll_conditions(stats)
         self._num_polls += 1
@@ -73,6 +76,30 @@ class Announcer:
                 num_removed=stats.num_removed,
             )
         self._num_removed = stats.num_removed
+
+    def _poll_branches(self, stats: NodeStatistics) -> Iterator[Notice]:
+        """Report the outcome of a partition, but not each of its updates as it arrives."""
+        has_news = stats.num_averaged > self._num_averaged or stats.num_discarded > self._num_discarded
+        if not has_news or self._num_polls < self._next_branch_poll:
+            return
+        self._next_branch_poll = self._num_polls + POLLS_PER_PROGRESS_UPDATE
+        if stats.num_averaged > self._num_averaged:
+            yield Notice.info(
+                Code.BRANCHES_AVERAGED,
+                f"workers have trained without contact, so their updates are averaged; {stats.num_averaged} in all",
+                num_averaged=stats.num_averaged,
+            )
+        if stats.num_discarded > self._num_discarded:
+            yield Notice.warning(
+                Code.BRANCH_DISCARDED,
+                "workers have trained without contact, and the updates of one side could not be averaged with the "
+                f"other's and do not count; {stats.num_discarded} in all",
+                hint="If that side had the better model, the admin can return to one of its restore points with "
+                f"{ROLLBACK}. To prevent this, keep a sealer online, and raise its disk budget (--keep-gb).",
+                num_discarded=stats.num_discarded,
+            )
+        self._num_averaged = stats.num_averaged
+        self._num_discarded = stats.num_discarded
 
     def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
         if self._role == "sealer" and stats.role != "sealer":

@@ -21,6 +21,7 @@ from spikemesh.run.monitor.statistics import (
     WorkerShare,
 )
 from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
@@ -51,6 +52,8 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     top_workers = heapq.nlargest(MAX_LISTED, records.counts.items(), key=lambda item: (item[1], item[0]))
     own_tally = manifest.tallies.workers.get(node.id)
     waiting_for = dict.fromkeys(node.admission.missing_deltas.values())
+    tallies = manifest.tallies.workers.values()
+    shares = [record.share for record in records.unsealed.values() if record.id not in records.waiting]
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -64,6 +67,9 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_updates=records.num_visible,
         num_own_updates=records.counts.get(node.id, 0),
         num_tokens=_count_tokens(records),
+        num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
+        num_waiting=len(records.waiting),
+        num_discarded=sum(tally.num_discarded for tally in tallies) + shares.count(0),
         num_workers=len(records.counts),
         num_peers=node.peers.num_reachable(),
         num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),

@@ -189,6 +189,14 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             "no peer is reachable, so updates will be exchanged later",
             hint="Check your network. If the peers have new addresses, join again with a fresh ticket.",
         )
+    if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
+        yield Notice.warning(
+            Code.BRANCH_WAITING,
+            f"{format_count(stats.num_waiting, 'update')} from a time without contact will count only after a sealer "
+            "has averaged them with the other side's",
+            hint="Ask the sealer of the other side to start their node soon. Much further training gives them up.",
+            num_waiting=stats.num_waiting,
+        )
     missing_seal = find_missing_seal(stats)
     if missing_seal is not None:
         yield missing_seal

@@ -182,7 +182,7 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_unanswered: int = 0
     """How often this node has since tried in vain to greet a sealer."""
     due_s: float = 0.0
-    """For how long the tail has been large enough to be sealed."""
+    """For how long a seal has been due."""
     turns_s: float = 0.0
     """The time after which each sealer has had its turn to seal."""
     is_catching_up: bool = False
@@ -227,6 +227,12 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_own_updates: int
     num_tokens: int = 0
     """Number of tokens that the workers of all updates report having trained on."""
+    num_averaged: int = 0
+    """The number of updates that count in part, because their branch of a partition is averaged with another."""
+    num_waiting: int = 0
+    """The number of updates from a partition that do not count until a sealer has averaged them with its own."""
+    num_discarded: int = 0
+    """The number of updates from a partition that could not be averaged, and do not count."""
     num_workers: int
     num_peers: int
     num_relayed: int = 0

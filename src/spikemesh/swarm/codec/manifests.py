@@ -28,7 +28,7 @@ from spikemesh.swarm.codec.records import check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Genesis, Manifest, ManifestBody, SignedManifest
 from spikemesh.swarm.crdt.history import KEY_BYTES, PAGE_RECORDS
-from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER
 from spikemesh.utils.coordinates import count_chunks
 
 if TYPE_CHECKING:
@@ -117,3 +117,10 @@ def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:
             yield "removals must be nonempty, disjoint and ascending ranges of the history"
         previous_stop = removal.stop
+    previous_stop = 0
+    for span in body.shares:
+        if not previous_stop <= span.start < span.stop <= body.num_updates:
+            yield "shares must belong to nonempty, disjoint and ascending ranges of the history"
+        elif max(span.shares) >= FULL_SHARE:
+            yield f"a listed share must be less than {FULL_SHARE}"
+        previous_stop = span.stop

@@ -1,7 +1,7 @@
 """Find the branches that workers have trained without contact, and give each its share of the model.
 
-Two branches learn much the same things, so their sum would overshoot. They are averaged by their tokens instead, as in
-federated averaging (McMahan et al. 2017): each update's weight is multiplied by the *share* of its branch.
+Two branches learn much the same things, so their sum would overshoot. They are averaged instead, as in federated
+averaging (McMahan et al. 2017): each update's weight is multiplied by its branch's *share* of the updates.
 
 Branches show in the updates' version vectors. A *silence* is a series of one worker's updates that had no news of some
 other worker. Two workers' silences about each other *conflict* if both are long, and each side of the conflict then
@@ -32,6 +32,9 @@ MIN_SHORTER_ROUNDS = 2
 MIN_LONGER_ROUNDS = 3
 """The lengths from which two silences conflict. Below them, the sum of both sides is about as good as their average."""
 
+SHARE_BITS = 4
+"""Shares are rounded to this many significant bits, because a node must add a delta again if its share changes."""
+
 MAX_COMPARED_SILENCES = 4
 """A silence is compared with this many of the other worker's, so that the time stays linear in the number of updates.
 
@@ -40,7 +43,7 @@ One is not enough, because the first may consist of the updates that were in fli
 
 
 class VersionVector:
-    """A decoded `Update.version_vector`: the newest update of each other member that a worker had merged."""
+    """A decoded `Update.version_vector`: the newest update of each other worker that a worker had merged."""
 
     def __init__(self, encoded: bytes) -> None:
         self._seqs: dict[bytes, int] = dict(VECTOR_ENTRY.iter_unpack(encoded))
@@ -76,7 +79,6 @@ class _Round(NamedTuple):
 
     id: bytes
     seq: int
-    num_tokens: int
     vector: VersionVector
 
 
@@ -92,9 +94,9 @@ class _Silence(NamedTuple):
 
 
 class _Side(NamedTuple):
-    """One worker's rounds in a conflict: their total number of tokens, and the id of the first."""
+    """One worker's rounds in a conflict: their number, and the id of the first."""
 
-    num_tokens: int
+    num_rounds: int
     first_id: bytes
 
 
@@ -108,8 +110,8 @@ def compute_shares(records: Iterable[Record]) -> dict[bytes, int]:
         silences = _find_silences(chains[one], other, MIN_SHORTER_ROUNDS)
         other_silences = _find_silences(chains[other], one, MIN_SHORTER_ROUNDS)
         for rounds, other_rounds in _find_conflicts(silences, other_silences):
-            side = _describe_side(rounds)
-            other_side = _describe_side(other_rounds)
+            side = _Side(len(rounds), rounds[0].id)
+            other_side = _Side(len(other_rounds), other_rounds[0].id)
             for round in rounds:
                 rivals[round.id][other] = other_side
             for round in other_rounds:
@@ -119,16 +121,22 @@ def compute_shares(records: Iterable[Record]) -> dict[bytes, int]:
     # whose workers must therefore be left out.
     shares = {}
     for record_id, sides in rivals.items():
-        rival_tokens = sum(side.num_tokens for side in sides.values())
+        num_rivals = sum(side.num_rounds for side in sides.values())
         largest = max(sides.values())
-        own_tokens = sum(side.num_tokens for worker, side in rivals[largest.first_id].items() if worker not in sides)
-        total_tokens = own_tokens + rival_tokens
-        shares[record_id] = (2 * FULL_SHARE * own_tokens + total_tokens) // (2 * total_tokens)  # Rounded to nearest.
+        num_own = sum(side.num_rounds for worker, side in rivals[largest.first_id].items() if worker not in sides)
+        shares[record_id] = _round_share(FULL_SHARE * num_own // (num_own + num_rivals))
     return shares
+
+
+def _round_share(share: int) -> int:
+    step = 1 << max(0, share.bit_length() - SHARE_BITS)
+    return (share + step // 2) // step * step
 
 
 def find_waiting(tail: Iterable[Record], sealed_latest: Iterable[Update]) -> frozenset[bytes]:
     """Return the ids of the updates in `tail` that conflict with sealed ones, whose shares only a sealer can lower.
+
+    A false alarm does no lasting harm, because the sealer then reads the history and computes the true shares.
 
     Args:
         sealed_latest: Each worker's latest sealed update. This stands in for the history, which is not read.
@@ -137,20 +145,19 @@ def find_waiting(tail: Iterable[Record], sealed_latest: Iterable[Update]) -> fro
     if not chains:
         return frozenset()
     sealed = {update.signer: update for update in _select_recent(sealed_latest)}
-    vectors = {key: VersionVector(update.version_vector or b"") for key, update in sealed.items()}
 
     waiting = set[bytes]()
     for worker, chain in chains.items():
+        own = sealed.get(worker)
+        own_vector = VersionVector(b"" if own is None else own.version_vector or b"")
         for other in sealed.keys() - {worker}:
-            merged_by_other = vectors[other].get_seq(worker)
             for silence in _find_silences(chain, other, min_rounds=1):
-                num_sealed_rivals = sealed[other].seq - silence.merged_seq
-                num_unsealed = silence.count_after(merged_by_other)
-                # The rest of the silence may be sealed already, if a seal came while the branch was arriving.
-                is_partly_sealed = worker in sealed and vectors[worker].get_seq(other) == silence.merged_seq
-                num_rounds = num_unsealed + 1 if is_partly_sealed else num_unsealed
-                if _are_long(num_rounds, num_sealed_rivals):
-                    waiting.update(round.id for round in silence.rounds[-num_unsealed:])
+                # A branch arrives in any order, so a seal may already have taken earlier or later rounds of it.
+                continues_sealed = own is not None and own_vector.get_seq(other) == silence.merged_seq
+                precedes_sealed = own is not None and own.seq > silence.rounds[-1].seq
+                num_rounds = len(silence.rounds) + (1 if continues_sealed or precedes_sealed else 0)
+                if _are_long(num_rounds, sealed[other].seq - silence.merged_seq):
+                    waiting.update(round.id for round in silence.rounds)
     return frozenset(waiting)
 
 
@@ -171,9 +178,7 @@ def _group_by_worker(records: Iterable[Record], min_rounds: int) -> dict[bytes, 
 
 
 def _decode_round(record: Record) -> _Round:
-    body = record.body
-    num_tokens = max(1, body.num_tokens)  # Workers that do not count tokens are compared by their rounds.
-    return _Round(record.id, body.seq, num_tokens, VersionVector(body.version_vector or b""))
+    return _Round(record.id, record.body.seq, VersionVector(record.body.version_vector or b""))
 
 
 def _find_silences(chain: Sequence[_Round], other: bytes, min_rounds: int) -> list[_Silence]:
@@ -216,7 +221,3 @@ def _pair_silences(ones: list[_Silence], others: list[_Silence]) -> Iterator[tup
 def _are_long(num_rounds: int, num_other_rounds: int) -> bool:
     shorter, longer = sorted((num_rounds, num_other_rounds))
     return shorter >= MIN_SHORTER_ROUNDS and longer >= MIN_LONGER_ROUNDS
-
-
-def _describe_side(rounds: Sequence[_Round]) -> _Side:
-    return _Side(sum(round.num_tokens for round in rounds), rounds[0].id)

@@ -14,13 +14,13 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import pairwise
+from itertools import groupby, pairwise
 
 import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.crdt.history import BlobRef, History
-from spikemesh.swarm.crdt.records import Genesis, Record
+from spikemesh.swarm.crdt.records import FULL_SHARE, Genesis, Record
 from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, update_tallies
 from spikemesh.utils.coordinates import count_chunks
 
@@ -31,6 +31,17 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     start: int
     stop: int
     reason: RemovalReason
+
+
+class ShareRange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The shares of consecutive updates of the history, one byte each, from the position `start` on."""
+
+    start: int
+    shares: bytes
+
+    @property
+    def stop(self) -> int:
+        return self.start + len(self.shares)
 
 
 class ResetRef(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
@@ -54,6 +65,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         reset: The reset that this manifest extends.
         rollback_id: A number that changes with each rollback. An update outside the history counts only if it has it.
         removals: The reset's removals: disjoint ranges of the history, ascending.
+        shares: The shares below `FULL_SHARE`, which the updates of a partition have: disjoint ranges, ascending.
         num_updates: Length of the history.
         pages: The pages of the history, in order.
         chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
@@ -67,6 +79,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     reset: ResetRef
     rollback_id: int
     removals: tuple[Removal, ...]
+    shares: tuple[ShareRange, ...] = ()
     num_updates: int
     pages: tuple[BlobRef, ...]
     chunks: tuple[BlobRef, ...]
@@ -76,6 +89,39 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def pages_and_buffers(self) -> tuple[BlobRef, ...]:
         """The files that whoever offers this manifest must have. Unlike chunks, they do not follow from deltas."""
         return self.pages if self.buffers is None else (*self.pages, self.buffers)
+
+    def get_share(self, position: int) -> int:
+        """Return the share of the update at this position of the history."""
+        index = bisect_right(self.shares, position, key=lambda span: span.start)
+        if index == 0:
+            return FULL_SHARE
+        span = self.shares[index - 1]
+        return span.shares[position - span.start] if position < span.stop else FULL_SHARE
+
+    def with_shares(self, changes: Mapping[int, int]) -> ManifestBody:
+        """Return a body in which the updates at some positions have other shares."""
+        if not changes:
+            return self
+        first = min(changes)
+        unchanged = [span for span in self.shares if span.stop < first]
+        shares = dict[int, int]()
+        for span in self.shares[len(unchanged) :]:
+            shares.update(enumerate(span.shares, span.start))
+        shares.update(changes)
+
+        # Consecutive positions have the same distance from their number in the list, and form one range.
+        positions = sorted(position for position, share in shares.items() if share != FULL_SHARE)
+        changed = []
+        for _, numbered in groupby(enumerate(positions), key=lambda item: item[1] - item[0]):
+            consecutive = [position for _, position in numbered]
+            changed.append(ShareRange(consecutive[0], bytes(shares[position] for position in consecutive)))
+        return msgspec.structs.replace(self, shares=(*unchanged, *changed))
+
+    def find_changed_shares(self, other: ManifestBody, stop: int) -> list[int]:
+        """Return the positions below `stop` to which `other` gives another share, ascending."""
+        spans = set(self.shares).symmetric_difference(other.shares)
+        positions = {position for span in spans for position in range(span.start, min(span.stop, stop))}
+        return sorted(position for position in positions if self.get_share(position) != other.get_share(position))
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
@@ -159,7 +205,7 @@ class Manifest:
         """Return the sealed update with this id, which has its share."""
         for position in self.history.find_id(record_id):
             if self.get_removal(position) is None:
-                return self.history[position]
+                return self.get_entry(position).record
         return None
 
     def leaves_room_for(self, record: Record) -> bool:
@@ -183,27 +229,37 @@ class Manifest:
         """The number of sealed updates."""
         return self.count_sealed()
 
+    def get_entry(self, position: int) -> Entry:
+        """Return the update at this position of the history, with its share."""
+        return self._make_entry(position, self.history[position])
+
+    def _make_entry(self, position: int, record: Record) -> Entry:
+        return Entry(position, record.with_share(self.body.get_share(position)), self.get_removal(position))
+
     def iter_entries(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
         """Yield the history from position `start` up to `stop`."""
         records = self.history.iter_range(start, len(self.history) if stop is None else stop)
         for position, record in enumerate(records, start):
-            yield Entry(position, record, self.get_removal(position))
+            yield self._make_entry(position, record)
 
     def iter_backward(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
         """Like `iter_entries`, but newest first."""
         for position in reversed(range(start, len(self.history) if stop is None else stop)):
-            yield Entry(position, self.history[position], self.get_removal(position))
+            yield self.get_entry(position)
 
     def iter_differences(self, other: Manifest) -> Iterator[Entry]:
         """Yield the entries that `other` does not have. This reads only the pages that hold them."""
         num_common = self.history.count_common(other.history)
+        # In the common start, only shares and removals can differ.
+        positions = set(self.body.find_changed_shares(other.body, num_common))
         if self.body.removals != other.body.removals:
-            # In the common start, only removals can differ. Between two adjacent edges, neither side's status changes.
+            # Between two adjacent edges, neither side's status changes.
             removals = (*self.body.removals, *other.body.removals)
             edges = {min(edge, num_common) for removal in removals for edge in (removal.start, removal.stop)}
             for start, stop in pairwise(sorted(edges)):
                 if self.get_removal(start) != other.get_removal(start):
-                    yield from self.iter_entries(start, stop)
+                    positions.update(range(start, stop))
+        yield from map(self.get_entry, sorted(positions))
         yield from self.iter_entries(num_common)
 
     def iter_changed(self, other: Manifest) -> Iterator[Record]:

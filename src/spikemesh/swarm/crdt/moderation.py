@@ -27,6 +27,7 @@ from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
+from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
 from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, make_manifest, restore_rivals, seal
 from spikemesh.swarm.crdt.tallies import RemovalReason
@@ -316,7 +317,7 @@ def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason)
 
 
 def _replay(current: Manifest, wanted: Manifest) -> Manifest:
-    """Return a draft in which exactly the updates of `wanted` count, and whose history keeps `current`'s."""
+    """Return a draft in which exactly the updates of `wanted` count, and whose history extends `current`'s."""
     # Both histories start alike. After that, `wanted` may seal updates that `current` has elsewhere or not at all.
     num_common = current.history.count_common(wanted.history)
     later = {entry.record.id: entry.record for entry in wanted.iter_entries(num_common) if entry.removal is None}
@@ -333,13 +334,12 @@ def _replay(current: Manifest, wanted: Manifest) -> Manifest:
                 yield Removal(entry.position, entry.position + 1, entry.removal or "rolled back")
 
     # The saved sum has the shares of `wanted`, and a partition that has healed since may have changed them.
-    history = current.history
-    for position, record, _ in current.iter_entries(num_common):
-        if later.get(record.id, record).share != record.share:
-            rest = [later.get(old.id, old) for old in history.iter_range(position, len(history))]
-            history = history.truncate(position).extend(rest)
-            break
-    return _with_removals(current.body, history.extend(missing), iter_removals())
+    history = current.history.extend(record.with_share(FULL_SHARE) for record in missing)
+    changed = current.body.find_changed_shares(wanted.body, num_common)
+    shares = {position: wanted.body.get_share(position) for position in changed}
+    for record in later.values():
+        shares.update(dict.fromkeys(history.find_id(record.id), record.share))
+    return _with_removals(current.body.with_shares(shares), history, iter_removals())
 
 
 def _with_removals(body: ManifestBody, history: History, ascending: Iterable[Removal]) -> Manifest:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
 
@@ -66,7 +66,7 @@ class RecordSet:
 
     def insert(self, records: Iterable[Record]) -> RecordSet:
         """Return a set that also contains those of `records` that it accepts, or this set itself if there are none."""
-        new = {record.id: _with_share(record, FULL_SHARE) for record in records if self.accepts(record)}
+        new = {record.id: record.with_share(FULL_SHARE) for record in records if self.accepts(record)}
         return RecordSet(self.roster, self.manifest, {**self.tail, **new}) if new else self
 
     def with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
@@ -143,7 +143,7 @@ class RecordSet:
         shares = compute_shares(record for record in ordered if record.id not in self.waiting)
         shares.update(dict.fromkeys(self.waiting, 0))
         return {
-            record.id: _with_share(record, shares.get(record.id, FULL_SHARE))
+            record.id: record.with_share(shares.get(record.id, FULL_SHARE))
             for record in ordered
             if record.body.guest is None or record.id == lowest_ids[record.body.delta_hash]
         }
@@ -283,7 +283,3 @@ class RecordSet:
                 latest[key] = update
         latest.pop(signer, None)
         return encode_version_vector(latest.values())
-
-
-def _with_share(record: Record, share: int) -> Record:
-    return record if record.share == share else replace(record, share=share)

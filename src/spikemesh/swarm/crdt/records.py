@@ -9,7 +9,7 @@ This module defines only the types. `spikemesh.swarm.codec` encodes, signs and v
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import msgspec
@@ -19,11 +19,8 @@ from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""
 
-FULL_SHARE = 16
-"""The value of `Record.share` with which an update has its full weight.
-
-Shares are coarse, because a node must add an update's delta again whenever its share changes.
-"""
+FULL_SHARE = 128
+"""The value of `Record.share` with which an update has its full weight."""
 
 MAX_COUNTER = 1 << 48
 """The largest sequence number, clock, rollback id, reset number or Unix time."""
@@ -148,7 +145,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         round: The round that produced the delta, counted from 1. A joining node uses this number to estimate
             how far the run has progressed.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
-        version_vector: For each other member, the sequence number of the newest update that the signer had merged, as
+        version_vector: For each other worker, the sequence number of the newest update that the signer had merged, as
             encoded by `branches.encode_version_vector`. An update without one, such as a guest's, is on no branch.
         num_tokens: Number of tokens that the round trained on.
         step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.
@@ -192,7 +189,7 @@ class Record:
         body: The decoded update.
         wire: The signature and the encoded body, as they are sent and stored.
         share: How much of its signed weight the update has, from 0 to `FULL_SHARE`. It is lower if the update is on one
-            of several branches that are averaged. Only the history and `RecordSet.unsealed` set it.
+            of several branches that are averaged. `Manifest` and `RecordSet.unsealed` set it in what they return.
     """
 
     id: bytes
@@ -204,3 +201,6 @@ class Record:
     def weight(self) -> int:
         """The multiplier of the delta in the accumulator, in units of `1 / WEIGHT_ONE`."""
         return self.body.weight * self.share // FULL_SHARE
+
+    def with_share(self, share: int) -> Record:
+        return self if share == self.share else replace(self, share=share)

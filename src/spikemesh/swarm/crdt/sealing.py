@@ -2,7 +2,7 @@
 
 A sealer that is cut off seals its own branch in full, because it knows of no other. When a rival branch arrives, only a
 new manifest can lower those shares (see `branches`), and the rival *waits* with the share 0 until then. The new
-manifest rewrites the end of the history with other shares. It is longer than the old one, so it outranks it.
+manifest also seals the rival, so it has the longer history and outranks the old one.
 
 A *draft* has its final history, but still the old sum and buffers, because computing the new ones needs the deltas.
 See docs/design/partitions.md.
@@ -10,7 +10,6 @@ See docs/design/partitions.md.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -41,42 +40,53 @@ def make_manifest(body: ManifestBody, history: History) -> Manifest:
 
 def append_tail(records: RecordSet, signer: bytes) -> Manifest:
     """Return a draft that appends the visible updates of the tail to the history, and so has exactly the same sum."""
-    history = records.manifest.history.extend(records.unsealed.values())
-    return make_manifest(replace(records.manifest.body, signer=signer), history)
+    manifest = records.manifest
+    history = manifest.history.extend(records.tail[record_id] for record_id in records.unsealed)
+    numbered = enumerate(records.unsealed.values(), len(manifest.history))
+    body = manifest.body.with_shares({position: record.share for position, record in numbered})
+    return make_manifest(replace(body, signer=signer), history)
 
 
 def seal(records: RecordSet, signer: bytes, has_delta: HasDelta = lambda _: True) -> Manifest:
-    """Return a draft that seals the tail. If possible, it averages the waiting branches with their sealed rivals."""
+    """Return a draft that seals the tail, and averages the waiting branches with their sealed rivals.
+
+    They keep the share 0 instead if `is_too_late` holds, or if `can_reach_rivals` does not.
+    """
     draft = append_tail(records, signer)
-    waiting = [records.tail[record_id] for record_id in records.waiting]
-    if not waiting or _is_too_late(records, waiting):
+    if not records.waiting or is_too_late(records):
         return draft
-    manifest = records.manifest
-    # The admin's latest history reset fixes the start of the history, including its shares.
-    num_fixed = records.roster.decisions[manifest.body.reset.id].body.num_updates
-    fork = _find_fork(manifest, waiting, num_fixed, has_delta)
-    return _correct_shares(manifest, draft, fork.position) if fork.is_reached else draft
+    fork = _find_fork(records.manifest, _list_waiting(records), has_delta)
+    return _correct_shares(records.manifest, draft, fork.position) if fork.is_reached else draft
+
+
+def can_reach_rivals(records: RecordSet, has_delta: HasDelta) -> bool:
+    """Return whether a node has the deltas of all sealed updates that the waiting ones had not merged."""
+    return _find_fork(records.manifest, _list_waiting(records), has_delta).is_reached
+
+
+def is_too_late(records: RecordSet) -> bool:
+    """Return whether so much was trained without the waiting updates that changing the model now would be harmful."""
+    firsts = _list_firsts(_list_waiting(records))
+    others = (record.body for record in records.unsealed.values() if record.id not in records.waiting)
+    num_later = sum(has_merged(update, firsts) for update in others)
+    return num_later > max(len(records.waiting), MAX_LATER_UPDATES)
 
 
 def restore_rivals(before: Manifest, after: Manifest, has_delta: HasDelta) -> Manifest:
     """Return the draft `after`, in which the admin removes updates of `before`, with new shares for their rivals."""
-    fork = _find_fork(before, before.iter_gained(after), 0, has_delta)
+    fork = _find_fork(before, before.iter_gained(after), has_delta)
     return _correct_shares(before, after, fork.position)
 
 
-def _is_too_late(records: RecordSet, waiting: Sequence[Record]) -> bool:
-    """Return whether so much was trained on the model without `waiting` that changing it now would be harmful."""
-    firsts = _list_firsts(waiting)
-    others = (record.body for record in records.unsealed.values() if record.id not in records.waiting)
-    num_later = sum(has_merged(update, firsts) for update in others)
-    return num_later > max(len(waiting), MAX_LATER_UPDATES)
+def _list_waiting(records: RecordSet) -> list[Record]:
+    return [records.tail[record_id] for record_id in sorted(records.waiting)]
 
 
 def _list_firsts(branch: Iterable[Record]) -> list[Update]:
     """Return each worker's first update on a branch."""
     newest_first = sorted((record.body for record in branch), key=lambda update: update.seq, reverse=True)
     firsts = {update.signer: update for update in newest_first if update.version_vector is not None}
-    return list(firsts.values())
+    return list(firsts.values())[:MAX_WORKERS]
 
 
 class _Fork(NamedTuple):
@@ -93,16 +103,16 @@ class _Fork(NamedTuple):
     rival_firsts: list[Update]
 
 
-def _find_fork(manifest: Manifest, branch: Iterable[Record], start: int, has_delta: HasDelta) -> _Fork:
+def _find_fork(manifest: Manifest, branch: Iterable[Record], has_delta: HasDelta) -> _Fork:
     """Find the part of the history that has the rivals of `branch`, and any sealed part of that branch itself."""
-    fork = _walk_back(manifest, _list_firsts(branch), start, has_delta)
-    own_fork = _walk_back(manifest, fork.rival_firsts, start, has_delta)
+    fork = _walk_back(manifest, _list_firsts(branch), has_delta)
+    own_fork = _walk_back(manifest, fork.rival_firsts, has_delta)
     return fork._replace(position=min(fork.position, own_fork.position))
 
 
-def _walk_back(manifest: Manifest, firsts: Sequence[Update], start: int, has_delta: HasDelta) -> _Fork:
-    """Find the sealed updates that some of `firsts` had not merged, at most back to `start` or to a missing delta."""
-    vectors = {update.signer: VersionVector(update.version_vector or b"") for update in firsts[:MAX_WORKERS]}
+def _walk_back(manifest: Manifest, firsts: Sequence[Update], has_delta: HasDelta) -> _Fork:
+    """Find the sealed updates that some of `firsts` had not merged, but stop at a missing delta."""
+    vectors = {update.signer: VersionVector(update.version_vector or b"") for update in firsts}
     wanted_seqs = {}
     for key, tally in manifest.tallies.workers.items():
         merged_seq = min((vector.get_seq(key) for worker, vector in vectors.items() if worker != key), default=MAX_SEQ)
@@ -111,7 +121,7 @@ def _walk_back(manifest: Manifest, firsts: Sequence[Update], start: int, has_del
 
     position = len(manifest.history)
     found = []
-    for entry in manifest.iter_backward(max(start, position - MAX_CORRECTED)):
+    for entry in manifest.iter_backward(max(0, position - MAX_CORRECTED)):
         update = entry.record.body
         is_missing = entry.removal is None and not has_delta(update.delta_hash)
         if is_missing or not wanted_seqs:
@@ -129,7 +139,7 @@ def _correct_shares(before: Manifest, after: Manifest, fork: int) -> Manifest:
     old_shares = _compute_sealed_shares(list(before.iter_entries(fork)))
     new_shares = _compute_sealed_shares(entries)
 
-    records = []
+    changes = {}
     for position, record, removal in entries:
         old_share = old_shares.get(record.id, FULL_SHARE)
         new_share = new_shares.get(record.id, FULL_SHARE)
@@ -137,9 +147,8 @@ def _correct_shares(before: Manifest, after: Manifest, fork: int) -> Manifest:
         was_not_averaged = record.share in (0, FULL_SHARE) and record.share != old_share
         is_affected = removal is None and new_share != old_share and not was_not_averaged
         if is_affected or position >= len(before.history):
-            record = dataclasses.replace(record, share=new_share)
-        records.append(record)
-    return make_manifest(after.body, after.history.truncate(fork).extend(records))
+            changes[position] = new_share
+    return make_manifest(after.body.with_shares(changes), after.history)
 
 
 def _compute_sealed_shares(entries: Sequence[Entry]) -> dict[bytes, int]:

@@ -2,7 +2,7 @@
 
 Status displays, the admin's commands and the workers need these totals, and a history can be too long to read each
 time. `Manifest.with_tallies_from` therefore calls `update_tallies` with only the entries in which a new manifest
-differs from the last one. Tallies never decide which updates count.
+differs from the last one. Only `Tally.latest` affects the model, by showing which updates wait for a sealer.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
 their public keys. A *guest* is a worker without an invite, and each guest's update is booked to one of a few numbered
@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, History
-from spikemesh.swarm.crdt.records import Record, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update
 
 RemovalReason = Literal["retracted", "rolled back"]
 
@@ -42,6 +42,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         last_position: The position of that update in the history.
         num_updates: The number of sealed updates.
         num_removed: The number of removed updates.
+        num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
+        num_discarded: The number of sealed updates whose share is 0.
         num_tokens: The number of tokens of the sealed updates.
         guest_loss_change: The sum of the loss changes that sealers have measured for a guest's sealed updates, in nats.
         max_seq: The highest sequence number, even of an update that no longer counts.
@@ -54,6 +56,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     last_position: int
     num_updates: int = 0
     num_removed: int = 0
+    num_averaged: int = 0
+    num_discarded: int = 0
     num_tokens: int = 0
     guest_loss_change: float = 0.0
     max_seq: int = 0
@@ -171,6 +175,10 @@ class _Editor:
             return
         body = entry.record.body
         tally.num_updates += sign
+        if entry.record.share == 0:
+            tally.num_discarded += sign
+        elif entry.record.share < FULL_SHARE:
+            tally.num_averaged += sign
         tally.num_tokens += sign * body.num_tokens
         if body.guest is not None:
             tally.guest_loss_change += sign * (body.loss_change or 0.0)

@@ -55,11 +55,11 @@ class Staging:
         self._delta_sizes[update.delta_hash] = update.delta_bytes
 
     def find_stored_deltas(self, current: Manifest) -> None:
-        """After a restart, protect the stored deltas that the staged manifest seals and the `current` one does not."""
+        """After a restart, protect the stored deltas that lead from the `current` manifest to the staged one."""
         if self.manifest is None:
             return
         with contextlib.suppress(BlobMissing, StoreCorrupt):
-            for record in self.manifest.iter_gained(current):
+            for record in self.manifest.iter_changed(current):
                 if self._store.blobs.has(record.body.delta_hash):
                     self._delta_sizes[record.body.delta_hash] = record.body.delta_bytes
 

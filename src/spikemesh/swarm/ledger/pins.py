@@ -21,11 +21,14 @@ import msgspec
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.crdt import Accumulator, Rank, RecordSet, Replica, iter_terms
+from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Rank, RecordSet, Replica, iter_terms
 from spikemesh.swarm.crdt.replica import DeltaLoader
 
 MAX_IN_FLIGHT_SHARE = 0.01
 """The share of the visible updates that may vanish from the tail without a pin. Any ban or rollback can drop a few."""
+
+MAX_SHRUNK_WEIGHT = 32 * WEIGHT_ONE
+"""The total weight that updates may lose to lower shares without a pin. A short partition takes less."""
 
 
 class WrongSum(msgspec.Struct, frozen=True):
@@ -57,18 +60,20 @@ class Review(NamedTuple):
         sum_check: What the node knows after the change.
         is_wrong_sum: The node has all deltas of the change, and the signed sum is not their sum.
         discards_updates: The change removes updates that the node could not add again, or most of the model's updates.
+        shrinks_updates: The change lowers the shares of many updates, as after a long partition or by a forgery.
         is_unchecked: The node takes the new sum on trust, as it does when it lacks deltas after an absence.
     """
 
     sum_check: SumCheck
     is_wrong_sum: bool = False
     discards_updates: bool = False
+    shrinks_updates: bool = False
     is_unchecked: bool = False
 
     @property
     def needs_pin(self) -> bool:
         """Whether the old model must be kept, because the node could not compute it again after the change."""
-        return self.is_wrong_sum or self.discards_updates or self.is_unchecked
+        return self.is_wrong_sum or self.discards_updates or self.shrinks_updates or self.is_unchecked
 
 
 def review_change(
@@ -93,7 +98,8 @@ def review_change(
     if is_unchecked:
         check = replace(check, num_unchecked=manifest.body.num_updates)
     discards_updates = is_different or _discards_updates(old.records, new.records, has_blob)
-    return Review(check, discards_updates=discards_updates, is_unchecked=is_unchecked)
+    shrinks_updates = _shrinks_updates(old.records, new.records)
+    return Review(check, discards_updates=discards_updates, shrinks_updates=shrinks_updates, is_unchecked=is_unchecked)
 
 
 def _recompute(
@@ -117,6 +123,16 @@ def _is_restored(old: RecordSet, new: RecordSet) -> bool:
     known = set(roster.iter_lineage(old.manifest.body.reset))
     added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.reset))
     return any(roster.resets[ref].kind == "restore" for ref in added)
+
+
+def _shrinks_updates(old: RecordSet, new: RecordSet) -> bool:
+    """Return whether the updates that count in both sets lose much of their weight."""
+    lost_weight = 0
+    for record in old.iter_changed(new):
+        now = new.find_visible(record.id)
+        if now is not None:
+            lost_weight += max(0, record.weight - now.weight)
+    return lost_weight > MAX_SHRUNK_WEIGHT
 
 
 def _discards_updates(old: RecordSet, new: RecordSet, has_blob: Callable[[bytes], bool]) -> bool:

@@ -17,6 +17,7 @@ from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
+from spikemesh.swarm.crdt.sealing import HasDelta
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import SumCheck
 from spikemesh.swarm.roles.sealer import refuse_if_damaged, sign_draft
@@ -59,7 +60,7 @@ class Admin:
         if isinstance(action, AddInvite) and count_roster_bytes(before.roster) > MAX_ROSTER_BYTES // 2:
             raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
         try:
-            draft = make_draft(before, action, None if earlier is None else earlier.records)
+            draft = make_draft(before, action, None if earlier is None else earlier.records, ledger.store.blobs.has)
             decision = sign_decision(draft.decision.body, ledger.genesis, self._key.private_key)
             if decision.body.reset is None:
                 ledger.add_decisions([decision])
@@ -78,13 +79,15 @@ class Admin:
         return Change(before, ledger.records)
 
 
-def make_draft(records: RecordSet, action: Action | None, earlier: RecordSet | None) -> Draft:
+def make_draft(
+    records: RecordSet, action: Action | None, earlier: RecordSet | None, has_delta: HasDelta = lambda _: True
+) -> Draft:
     """Return the unsigned decision that `Admin.apply` would sign, and the records as they would be after it."""
     if earlier is not None:
         return decide_restore(records, earlier, action)
     if action is None:
         raise ValueError("expected an action or a restore point")
-    return decide(records, action)
+    return decide(records, action, has_delta)
 
 
 def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:

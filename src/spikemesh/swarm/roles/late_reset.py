@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.crdt import Manifest, RecordSet, Update, iter_terms
-from spikemesh.swarm.crdt.moderation import seal
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.backend import NodeContext

@@ -5,9 +5,13 @@ To *seal* is to sign a manifest that moves the tail into the history, and lists 
 
 Sealers do not coordinate. They take turns by waiting for different times. If two seal at once anyway, all nodes pick
 the same winner, and the updates that only the loser has sealed return to the tail. See docs/design/membership.md.
+
+After a partition, a sealer also averages the branches if one of them is sealed already. See docs/design/partitions.md.
 """
 
 from __future__ import annotations
+
+import contextlib
 
 from msgspec.structs import replace
 
@@ -15,7 +19,7 @@ from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
-from spikemesh.swarm.crdt.sealing import seal
+from spikemesh.swarm.crdt.sealing import can_reach_rivals, is_too_late, seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -97,6 +101,7 @@ class Sealer:
                 remaining_s -= POLL_S
 
             await self._wait_for_downloads(manifest)
+            await self._leave_branches_to_others(manifest)
             if self._ledger.manifest is not manifest or not self._is_due():
                 continue
             try:
@@ -120,6 +125,25 @@ class Sealer:
             waited_s += POLL_S
             is_quiet = context.admission.num_waiting < BACKLOG_RECORDS and not context.catch_up.is_busy
             num_quiet_polls = num_quiet_polls + 1 if is_quiet else 0
+
+    async def _leave_branches_to_others(self, manifest: Manifest) -> None:
+        """Wait for a while if this node lacks the deltas to average a waiting branch. Another sealer may have them."""
+        ledger = self._ledger
+
+        def would_give_up_early() -> bool:
+            records = ledger.records
+            if not records.waiting or is_too_late(records):
+                return False
+            with contextlib.suppress(BlobMissing, StoreCorrupt):
+                return not can_reach_rivals(records, ledger.store.blobs.has)
+            return False
+
+        waited_s = 0.0
+        while waited_s < MAX_WAIT_S and ledger.manifest is manifest and not ledger.is_full:
+            if not await self._context.offload(would_give_up_early):
+                return
+            await self._context.clock.sleep(MIN_INTERVAL_S)
+            waited_s += MIN_INTERVAL_S
 
 
 def is_seal_due(ledger: Ledger) -> bool:

@@ -27,6 +27,9 @@ Hinted = TypeVar("Hinted", Notice, LoggedEvent)
 
 SHAREABLE_EVENTS = frozenset(
     {
+        Code.BRANCHES_AVERAGED,
+        Code.BRANCH_DISCARDED,
+        Code.BRANCH_WAITING,
         Code.DEVICE_CHOSEN,
         Code.DISK_NEARLY_FULL,
         Code.GUEST_UPDATE_JUDGED,

@@ -31,7 +31,7 @@ from spikemesh.swarm.sync.bucket.layout import (
     name_by_rank,
     parse_manifest_id,
 )
-from spikemesh.swarm.sync.bucket.needed import NeededObjects, list_sealed_since, only_seals
+from spikemesh.swarm.sync.bucket.needed import NeededObjects, list_changed_since, list_sealed_since, only_seals
 from spikemesh.swarm.sync.downloader import BlobSource
 
 MAX_MANIFEST_READS = 16
@@ -211,8 +211,8 @@ class BucketManifests:
         offload = self._context.offload
         if manifest.body.num_updates - previous.num_updates > MAX_UPLOADED_DELTAS:
             return False
-        newly_sealed = await offload(list_sealed_since, manifest, previous.num_updates)
-        absent_deltas = [record.body.delta_hash for record in newly_sealed if not self._has_delta(record.id)]
+        changed = await offload(list_changed_since, manifest, previous)
+        absent_deltas = [record.body.delta_hash for record in changed if not self._has_delta(record.id)]
         return await self._blobs.upload_all(absent_deltas) and await offload(only_seals, previous, manifest)
 
     async def _upload_unshared_deltas(self, previous: ManifestBody, manifest: Manifest) -> None:

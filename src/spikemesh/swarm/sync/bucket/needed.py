@@ -4,7 +4,7 @@ A newcomer builds the current model in these steps, and the list has the objects
 
 1. It reads the *genesis*, which defines the run, the initial weights and the admin's decisions.
 2. It loads the newest *snapshot*: a manifest that was uploaded together with its sum, in pieces called *chunks*.
-3. It moves on to the newest manifest, by adding the deltas that were sealed after the snapshot.
+3. It moves on to the newest manifest, by adding the deltas that were sealed or reweighted after the snapshot.
 4. It adds the tail, for which it needs the records and their deltas.
 
 In steps 2 and 3, it also reads the manifest's *buffers* (tensors that are averaged instead of summed) and its *pages*,
@@ -140,8 +140,10 @@ class NeededObjects:
     def _list_sealed_deltas(self) -> list[NeededObject]:
         if self.manifest is None:
             return []
-        num_covered = 0 if self.snapshot is None else self.snapshot.body.num_updates
-        records = list_sealed_since(self.manifest, num_covered)
+        if self.snapshot is None:
+            records = list_sealed_since(self.manifest, 0)
+        else:
+            records = list_changed_since(self.manifest, self.snapshot.body)
         return [_describe_blob(_get_delta(record), is_replaceable=True) for record in records]
 
     def _list_records(self) -> list[NeededObject]:
@@ -156,8 +158,16 @@ def list_sealed_since(manifest: Manifest, start: int) -> list[Record]:
     return [entry.record for entry in manifest.iter_entries(start) if entry.removal is None]
 
 
+def list_changed_since(manifest: Manifest, previous: ManifestBody) -> list[Record]:
+    """Return the updates that `manifest` has sealed since `previous`, or has given another share."""
+    num_common = min(previous.num_updates, manifest.body.num_updates)
+    entries = map(manifest.get_entry, manifest.body.find_changed_shares(previous, num_common))
+    with_new_share = [entry.record for entry in entries if entry.removal is None]
+    return with_new_share + list_sealed_since(manifest, previous.num_updates)
+
+
 def only_seals(previous: ManifestBody, manifest: Manifest) -> bool:
-    """Return whether the sum of `manifest` is that of `previous` plus the deltas that it has sealed since.
+    """Return whether the sum of `manifest` is that of `previous` plus the deltas of `list_changed_since`.
 
     If so, a node that has `previous` can follow by adding deltas. If not, the bucket needs a snapshot of `manifest`.
     """

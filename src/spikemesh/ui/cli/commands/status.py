@@ -143,6 +143,12 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
         state = describe_contact(contact, stats.id, is_running=is_running)
         yield label, f"{name}: {state}" if state else name
 
+    if stats.num_averaged or stats.num_waiting or stats.num_discarded:
+        averaged = format_count(stats.num_averaged, "update")
+        yield (
+            "outages",
+            f"{averaged} averaged, {stats.num_waiting} waiting, {stats.num_discarded} discarded",
+        )
     if stats.retracted_updates:
         updates = format_names([update[:10] for update in stats.retracted_updates])
         yield "retracted", f"your updates {updates}"
