@@ -25,9 +25,8 @@ from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.support.deltas import decode_delta, to_fixed_point
-from tests.support.sealing import get_visible
 from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import GENESIS, make_update
+from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
 
 BUCKET_CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
@@ -86,6 +85,7 @@ class Mesh(Cluster):
     def __init__(self, backend: str, folder: Path | None, genesis: Genesis) -> None:
         super().__init__(folder, self._link, genesis=genesis)
         self._isolated = set[bytes]()
+        self._split_off = set[bytes]()
         self.backend = backend
         self.bucket = MemoryBucket(self._serves)
         self.nodes: dict[int, Node] = {}
@@ -120,6 +120,10 @@ class Mesh(Cluster):
         others = [other for other in self.nodes.values() if other is not node and self.backend == "gossip"]
         await node.bootstrap(tuple(other.transport.address for other in others))
 
+    def split(self, *numbers: int) -> None:
+        """Let these nodes gossip only with each other. Without any numbers, end the split."""
+        self._split_off = set(map(peer_id, numbers))
+
     async def stop(self, number: int) -> None:
         del self.nodes[number]
         running = self.running[number]
@@ -150,6 +154,12 @@ class Mesh(Cluster):
             assert await node.publish(record, delta)
             published.append(record)
         return published
+
+    async def train(self, number: int, count: int = 1, **fields: Any) -> list[Record]:
+        """Like `publish`, but with a worker's version vector, so that updates without contact form a branch."""
+        node = self.nodes[number]
+        vector = node.ledger.records.make_version_vector(node.id)
+        return await self.publish(number, count, version_vector=vector, **fields)
 
     async def decide(self, action: Action, number: int = 0) -> None:
         """Sign a decision on a node that has the admin key."""
@@ -197,14 +207,15 @@ class Mesh(Cluster):
         size = self.genesis.num_coordinates
         expected = np.zeros(size, np.int64)
         for (digest, weight), count in Counter(
-            (b.delta_hash, b.weight) for b in get_visible(replica.records).values()
+            (record.body.delta_hash, record.weight) for record in replica.records.iter_visible()
         ).items():
             delta = to_fixed_point(decode_delta(self._deltas[digest], num_coordinates=size))
             expected[delta.indices] += delta.values.astype(np.int64) * weight * count
         np.testing.assert_array_equal(np.concatenate([c.values for c in replica.accumulator.chunks]), expected)
 
     def _link(self, sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
-        return None if self._isolated & {sender, receiver} else 0.01
+        is_across_split = (sender in self._split_off) != (receiver in self._split_off)
+        return None if is_across_split or self._isolated & {sender, receiver} else 0.01
 
     def _serves(self, digest: bytes) -> bool:
         if self.is_withheld(digest):
