@@ -28,7 +28,7 @@ from spikemesh.utils.units import nats_to_bits
 SPLITS = ((1, 1), (2, 2), (3, 1))
 SHARED_ROUNDS = 4
 ROUNDS_APART = (1, 4, 12)
-LONG_ROUNDS_APART = (4, 12, 48)
+LONG_ROUNDS_APART = (4, 12, 16, 17, 48)
 MAX_EXCESS_BPB = 0.03
 UNIT = "bits per byte"
 
@@ -78,6 +78,8 @@ def measure_recording(report: Report, name: str, scorer: Scorer, recording: Reco
         first, second = outcome.sides
         loss = scorer.score(first + second - common)
         report.record(f"{name}.{num_rounds}_rounds.sum", loss, UNIT, note="if both branches were added")
+        loss = scorer.score((first + second) / 2)
+        report.record(f"{name}.{num_rounds}_rounds.mean", loss, UNIT, note="if they were averaged with equal shares")
 
 
 def measure_matrix(report: Report, scorer: Scorer) -> None:

@@ -6,7 +6,7 @@ import os
 import re
 import threading
 from collections import Counter
-from collections.abc import Set
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
@@ -71,11 +71,13 @@ def _observe(world: World) -> Observations:
     digests = {f"memory of {node.name}": node.statistics().digest for node in nodes}
     world.stop(*nodes)
     counted = {}
+    weights = {}
     for node in nodes:
         merged = read_merged_weights(node.folder.path)
         digests[f"folder of {node.name}"] = merged.digest.hex()
-        counted[node.name] = {record.id for record in merged.records.iter_visible()}
-    digests["logged deltas"] = _add_logged_deltas(world, counted["witness"])
+        weights[node.name] = {record.id: record.weight for record in merged.records.iter_visible()}
+        counted[node.name] = set(weights[node.name])
+    digests["logged deltas"] = _add_logged_deltas(world, weights["witness"])
     seen = Observations(
         attempted={update for node in world.nodes for update in node.list_attempts()},
         acknowledged={update for node in world.nodes for update in node.acknowledged()},
@@ -91,12 +93,13 @@ def _observe(world: World) -> Observations:
     return seen
 
 
-def _add_logged_deltas(world: World, updates: Set[bytes]) -> str:
-    attempts = (node.read_attempt(update) for node in world.nodes for update in node.list_attempts() & updates)
+def _add_logged_deltas(world: World, weights: Mapping[bytes, int]) -> str:
+    """Return the digest of the sum of the updates with these ids and weights, from the nodes' journals."""
     total = Accumulator.zero(NUM_COORDINATES)
-    for attempt in attempts:
-        delta = to_fixed_point(decode_delta(attempt.delta, num_coordinates=NUM_COORDINATES))
-        total = total.accumulate([(delta, attempt.body.weight)])
+    for node in world.nodes:
+        for update in filter(weights.get, node.list_attempts()):
+            delta = to_fixed_point(decode_delta(node.read_attempt(update).delta, num_coordinates=NUM_COORDINATES))
+            total = total.accumulate([(delta, weights[update])])
     return compute_model_digest(total.digest, NO_BUFFERS).hex()
 
 

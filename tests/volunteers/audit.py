@@ -50,7 +50,7 @@ def audit(members: Sequence[ControlledVolunteer]) -> Replica:
         assert blake3(blob).digest() == update.delta_hash
         return to_fixed_point(decode_delta(blob, num_coordinates=first.accumulator.num_coordinates))
 
-    terms = ((load_delta(body), body.weight) for body in get_visible(first.records).values())
+    terms = ((load_delta(record.body), record.weight) for record in first.records.iter_visible() if record.weight)
     assert Accumulator.zero(first.accumulator.num_coordinates).accumulate(terms).digest == first.accumulator.digest
     keys = {Identity.load_or_create(member.folder.path).id for member in members}
     numbers = [(body.signer, body.seq) for body in get_visible(first.records).values() if body.signer in keys]

@@ -74,6 +74,6 @@ def test_a_wrong_sum_is_reported_and_undone(tmp_path: Path, run: Run) -> None:  
 
     # The model is the sum of its updates again.
     with open_stopped_ledger(carol.folder) as ledger:
-        bodies = [record.body for record in read_records(carol.folder.path).iter_visible()]
-        terms = [(ledger.sums.load_delta(body), body.weight) for body in bodies]
+        visible = read_records(carol.folder.path).iter_visible()
+        terms = [(ledger.sums.load_delta(record.body), record.weight) for record in visible if record.weight]
         assert Accumulator.zero(ledger.num_coordinates).accumulate(terms).digest == honest.digest

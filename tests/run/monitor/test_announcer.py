@@ -63,6 +63,15 @@ def test_moderation_is_reported_once() -> None:
     assert emitted == [[], [Code.UPDATES_REMOVED, Code.NO_LONGER_MEMBER], []]
 
 
+def test_outcome_of_a_partition_is_reported_at_most_once_a_minute_and_not_again_after_a_restart() -> None:
+    arriving = [make_statistics(num_averaged=count) for count in (4, 5, 6)]
+    healed = make_statistics(num_averaged=6, num_discarded=2)
+    emitted = poll_codes(Announcer(MISSING_FOLDER), *arriving, *(2 * POLLS_PER_PROGRESS_UPDATE * [healed]))
+    codes = [code for poll in emitted for code in poll if code != Code.PROGRESS_UPDATE]
+    assert codes == [Code.BRANCHES_AVERAGED, Code.BRANCHES_AVERAGED, Code.BRANCH_DISCARDED]
+    assert poll_codes(Announcer(MISSING_FOLDER, healed), healed) == [[]]
+
+
 def test_each_reason_for_a_pause_and_its_end_are_announced_once() -> None:
     def pause(code: Code | None) -> Any:
         stats = make_statistics()

@@ -52,7 +52,7 @@ from spikemesh.swarm.crdt import (
     Update,
 )
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.crdt.manifest import hash_removals
+from spikemesh.swarm.crdt.manifest import ShareRange, hash_removals
 from spikemesh.swarm.crdt.roster import HistoryReset, Revocation
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, BufferSpec, TensorSpec, find_chunk_bounds
 
@@ -149,6 +149,7 @@ MANIFEST = sign_manifest(
         reset=RESET_DECISION.reset_ref,
         rollback_id=5,
         removals=REMOVALS,
+        shares=(ShareRange(0, bytes([96])),),
         num_updates=len(HISTORY),
         pages=(BlobRef.describe(PAGE),),
         chunks=(BlobRef(b"\x09" * 32, 9),),

@@ -92,10 +92,9 @@ class Announcer:
         if stats.num_discarded > self._num_discarded:
             yield Notice.warning(
                 Code.BRANCH_DISCARDED,
-                "workers have trained without contact, and the updates of one side could not be averaged with the "
-                f"other's and do not count; {stats.num_discarded} in all",
-                hint="If that side had the better model, the admin can return to one of its restore points with "
-                f"{ROLLBACK}. To prevent this, keep a sealer online, and raise its disk budget (--keep-gb).",
+                "workers have trained without contact, and their models could not be averaged, so the updates of one "
+                f"side do not count; {stats.num_discarded} in all",
+                hint=f"If that side had the better model, the admin can return to its restore point with {ROLLBACK}.",
                 num_discarded=stats.num_discarded,
             )
         self._num_averaged = stats.num_averaged

@@ -1,7 +1,8 @@
 """Find the branches that workers have trained without contact, and give each its share of the model.
 
 Two branches learn much the same things, so their sum would overshoot. They are averaged instead, as in federated
-averaging (McMahan et al. 2017): each update's weight is multiplied by its branch's *share* of the updates.
+averaging (McMahan et al. 2017): each update's weight is multiplied by its branch's *share* of the updates. Very
+long branches drift too far apart for that, so the largest of them counts alone.
 
 Branches show in the updates' version vectors. A *silence* is a series of one worker's updates that had no news of some
 other worker. Two workers' silences about each other *conflict* if both are long, and each side of the conflict then
@@ -14,7 +15,7 @@ import heapq
 import struct
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, groupby
 from typing import NamedTuple
 
@@ -31,6 +32,12 @@ VECTOR_ENTRY = struct.Struct(f">{KEY_PREFIX_BYTES}sI")
 MIN_SHORTER_ROUNDS = 2
 MIN_LONGER_ROUNDS = 3
 """The lengths from which two silences conflict. Below them, the sum of both sides is about as good as their average."""
+
+MAX_AVERAGED_ROUNDS = 16
+"""Branches are not averaged if a worker has trained more rounds than this on one of them.
+
+In `python -m benchmarks partitions`, the average becomes worse than either side at about this length, early in a run.
+"""
 
 SHARE_BITS = 4
 """Shares are rounded to this many significant bits, because a node must add a delta again if its share changes."""
@@ -62,7 +69,7 @@ def encode_version_vector(latest: Iterable[Update]) -> bytes:
 
 
 def has_merged(update: Update, others: Iterable[Update]) -> bool:
-    """Return whether the worker of `update` had merged any of `others`, which other workers have published."""
+    """Return whether the worker of `update` had received any of `others` from another worker."""
     if update.version_vector is None:
         return False
     vector = VersionVector(update.version_vector)
@@ -100,6 +107,14 @@ class _Side(NamedTuple):
     first_id: bytes
 
 
+class _Branch(NamedTuple):
+    """The size of a branch, and the most rounds of one worker on it. The id of an update breaks ties."""
+
+    num_updates: int
+    longest_rounds: int
+    tie_breaker: bytes
+
+
 def compute_shares(records: Iterable[Record]) -> dict[bytes, int]:
     """Return the share of each of `records` that has rivals among them, by id. The order of `records` has no effect."""
     chains = _group_by_worker(records, min_rounds=MIN_SHORTER_ROUNDS)
@@ -117,15 +132,26 @@ def compute_shares(records: Iterable[Record]) -> dict[bytes, int]:
             for round in other_rounds:
                 rivals[round.id][one] = side
 
-    # An update's own branch is what its largest rival conflicts with. With three branches, that includes the third one,
-    # whose workers must therefore be left out.
+    branches = {record_id: _describe_branch(sides, rivals) for record_id, sides in rivals.items()}
     shares = {}
     for record_id, sides in rivals.items():
-        num_rivals = sum(side.num_rounds for side in sides.values())
-        largest = max(sides.values())
-        num_own = sum(side.num_rounds for worker, side in rivals[largest.first_id].items() if worker not in sides)
-        shares[record_id] = _round_share(FULL_SHARE * num_own // (num_own + num_rivals))
+        own = branches[record_id]
+        others = [branches[side.first_id] for side in sides.values()]
+        if any(branch.longest_rounds > MAX_AVERAGED_ROUNDS for branch in (own, *others)):
+            shares[record_id] = FULL_SHARE if own > max(others) else 0
+        else:
+            num_rivals = sum(side.num_rounds for side in sides.values())
+            shares[record_id] = _round_share(FULL_SHARE * own.num_updates // (own.num_updates + num_rivals))
     return shares
+
+
+def _describe_branch(sides: Mapping[bytes, _Side], rivals: Mapping[bytes, Mapping[bytes, _Side]]) -> _Branch:
+    """Describe the branch of an update whose rivals are `sides`. It is what the largest of them conflicts with."""
+    largest = max(sides.values())
+    # With three branches, that includes the third one, whose workers must be left out.
+    own = [side for worker, side in rivals[largest.first_id].items() if worker not in sides]
+    longest = max(own)
+    return _Branch(sum(side.num_rounds for side in own), longest.num_rounds, longest.first_id)
 
 
 def _round_share(share: int) -> int:

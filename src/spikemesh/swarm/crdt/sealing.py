@@ -10,7 +10,7 @@ See docs/design/partitions.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ MAX_CORRECTED = 16_384
 """Shares are corrected only among this many newest updates of the history, so that no seal reads all of it."""
 
 MAX_LATER_UPDATES = 64
-"""A waiting branch is given up once more than this many updates, and more than it has, were trained without it."""
+"""A waiting branch is not averaged once more than this many updates, and more than it has, were trained without it."""
 
 
 def make_manifest(body: ManifestBody, history: History) -> Manifest:
@@ -48,34 +48,76 @@ def append_tail(records: RecordSet, signer: bytes) -> Manifest:
 
 
 def seal(records: RecordSet, signer: bytes, has_delta: HasDelta = lambda _: True) -> Manifest:
-    """Return a draft that seals the tail, and averages the waiting branches with their sealed rivals.
+    """Return a draft that seals the tail, and gives the waiting updates and their sealed rivals their proper shares.
 
-    They keep the share 0 instead if `is_too_late` holds, or if `can_reach_rivals` does not.
+    The waiting ones keep the share 0 instead if a rival's delta is missing, or if much was trained without them.
     """
     draft = append_tail(records, signer)
-    if not records.waiting or is_too_late(records):
+    if not records.waiting:
         return draft
     fork = _find_fork(records.manifest, _list_waiting(records), has_delta)
-    return _correct_shares(records.manifest, draft, fork.position) if fork.is_reached else draft
+    if not fork.is_reached:
+        return draft
+    entries = _list_sealed(draft, fork.position)
+    shares = dict.fromkeys(records.waiting, FULL_SHARE) | compute_shares(entry.record for entry in entries)
+
+    # Some workers have trained on the model as it is now. The more they did, the more a change would harm.
+    contested = [entry.record for entry in entries if entry.record.id in shares]
+    revived = [record for record in contested if record.share == 0 and shares[record.id] > 0]
+    dropped = [record for record in contested if record.share > 0 and shares[record.id] == 0]
+    changed_ids = {record.id for record in (*revived, *dropped)}
+    counting = (record for _, record, _ in entries if record.share > 0 and record.id not in changed_ids)
+    later = _list_later(counting, revived)
+    if dropped and revived:  # The other branch takes over, and their updates would not fit it.
+        shares.update((record.id, 0) for record in later)
+        is_worthwhile = len(revived) >= len(dropped) + len(later)
+    else:
+        is_worthwhile = len(later) <= max(len(revived), MAX_LATER_UPDATES)
+    return _with_shares(draft, entries, shares) if is_worthwhile else draft
 
 
-def can_reach_rivals(records: RecordSet, has_delta: HasDelta) -> bool:
-    """Return whether a node has the deltas of all sealed updates that the waiting ones had not merged."""
-    return _find_fork(records.manifest, _list_waiting(records), has_delta).is_reached
-
-
-def is_too_late(records: RecordSet) -> bool:
-    """Return whether so much was trained without the waiting updates that changing the model now would be harmful."""
-    firsts = _list_firsts(_list_waiting(records))
-    others = (record.body for record in records.unsealed.values() if record.id not in records.waiting)
-    num_later = sum(has_merged(update, firsts) for update in others)
-    return num_later > max(len(records.waiting), MAX_LATER_UPDATES)
+def needs_other_sealer(records: RecordSet, has_delta: HasDelta) -> bool:
+    """Return whether `seal` would give up the waiting updates, but a sealer with more deltas still might not."""
+    waiting = _list_waiting(records)
+    others = (record for record in records.unsealed.values() if record.id not in records.waiting)
+    if not waiting or len(_list_later(others, waiting)) > max(len(waiting), MAX_LATER_UPDATES):
+        return False
+    return not _find_fork(records.manifest, waiting, has_delta).is_reached
 
 
 def restore_rivals(before: Manifest, after: Manifest, has_delta: HasDelta) -> Manifest:
     """Return the draft `after`, in which the admin removes updates of `before`, with new shares for their rivals."""
     fork = _find_fork(before, before.iter_gained(after), has_delta)
-    return _correct_shares(before, after, fork.position)
+    entries = _list_sealed(after, fork.position)
+    old_shares = compute_shares(entry.record for entry in _list_sealed(before, fork.position))
+    new_shares = compute_shares(entry.record for entry in entries)
+    shares = {}
+    for _, record, _ in entries:
+        if record.id not in old_shares:
+            continue
+        share = new_shares.get(record.id)
+        if share is None:  # It has no rivals left.
+            shares[record.id] = FULL_SHARE
+        elif share != old_shares[record.id] and 0 < share < FULL_SHARE and 0 < record.share < FULL_SHARE:
+            # Only an average is adjusted. Retracting one update must not let another branch take over.
+            shares[record.id] = share
+    return _with_shares(after, entries, shares)
+
+
+def _list_sealed(manifest: Manifest, start: int) -> list[Entry]:
+    return [entry for entry in manifest.iter_entries(start) if entry.removal is None]
+
+
+def _with_shares(draft: Manifest, entries: Iterable[Entry], shares: Mapping[bytes, int]) -> Manifest:
+    """Return a draft in which those of `entries` whose ids are in `shares` have these shares."""
+    changes = {entry.position: shares[entry.record.id] for entry in entries if entry.record.id in shares}
+    return make_manifest(draft.body.with_shares(changes), draft.history)
+
+
+def _list_later(records: Iterable[Record], branch: Iterable[Record]) -> list[Record]:
+    """Return those of `records` whose workers had received a part of `branch`."""
+    firsts = _list_firsts(branch)
+    return [record for record in records if has_merged(record.body, firsts)]
 
 
 def _list_waiting(records: RecordSet) -> list[Record]:
@@ -131,25 +173,3 @@ def _walk_back(manifest: Manifest, firsts: Sequence[Update], has_delta: HasDelta
             del wanted_seqs[update.worker]
             found.append(update)
     return _Fork(position, position == 0 or not wanted_seqs, found)
-
-
-def _correct_shares(before: Manifest, after: Manifest, fork: int) -> Manifest:
-    """Return the draft `after` with new shares from position `fork` on, as far as its changes affect them."""
-    entries = list(after.iter_entries(fork))
-    old_shares = _compute_sealed_shares(list(before.iter_entries(fork)))
-    new_shares = _compute_sealed_shares(entries)
-
-    changes = {}
-    for position, record, removal in entries:
-        old_share = old_shares.get(record.id, FULL_SHARE)
-        new_share = new_shares.get(record.id, FULL_SHARE)
-        # Earlier conflicts keep their outcome. They may reach back beyond `fork`, or one side may have been given up.
-        was_not_averaged = record.share in (0, FULL_SHARE) and record.share != old_share
-        is_affected = removal is None and new_share != old_share and not was_not_averaged
-        if is_affected or position >= len(before.history):
-            changes[position] = new_share
-    return make_manifest(after.body.with_shares(changes), after.history)
-
-
-def _compute_sealed_shares(entries: Sequence[Entry]) -> dict[bytes, int]:
-    return compute_shares(entry.record for entry in entries if entry.removal is None)

@@ -27,8 +27,8 @@ from spikemesh.swarm.crdt.replica import DeltaLoader
 MAX_IN_FLIGHT_SHARE = 0.01
 """The share of the visible updates that may vanish from the tail without a pin. Any ban or rollback can drop a few."""
 
-MAX_SHRUNK_WEIGHT = 32 * WEIGHT_ONE
-"""The total weight that updates may lose to lower shares without a pin. A short partition takes less."""
+MAX_SHRUNK_WEIGHT = 16 * WEIGHT_ONE
+"""The total weight that updates may lose to lower shares without a pin. Averaging two branches takes less."""
 
 
 class WrongSum(msgspec.Struct, frozen=True):

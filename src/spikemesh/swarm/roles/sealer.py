@@ -19,7 +19,7 @@ from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
-from spikemesh.swarm.crdt.sealing import can_reach_rivals, is_too_late, seal
+from spikemesh.swarm.crdt.sealing import needs_other_sealer, seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -131,11 +131,8 @@ class Sealer:
         ledger = self._ledger
 
         def would_give_up_early() -> bool:
-            records = ledger.records
-            if not records.waiting or is_too_late(records):
-                return False
             with contextlib.suppress(BlobMissing, StoreCorrupt):
-                return not can_reach_rivals(records, ledger.store.blobs.has)
+                return needs_other_sealer(ledger.records, ledger.store.blobs.has)
             return False
 
         waited_s = 0.0

@@ -68,6 +68,7 @@ def check_switches(oracle: Oracle, switches: Sequence[Switch], forgers: set[byte
         events.update(_check_reset_change(oracle, switch))
         events.update(_check_losses(oracle, switch))
         events.update(_check_report_of_sum(oracle, switch))
+        events.update(set(_note_shares(oracle, switch)))
 
 
 def _gives_up_void_manifest(oracle: Oracle, switch: Switch) -> bool:
@@ -107,6 +108,22 @@ def _check_losses(oracle: Oracle, switch: Switch) -> Iterator[str]:
             yield "loss in a race"
 
 
+def _list_reweighted(switch: Switch) -> list[bytes]:
+    old = switch.before.weights
+    new = switch.after.weights
+    return [record_id for record_id in old.keys() | new.keys() if old.get(record_id, 0) != new.get(record_id, 0)]
+
+
+def _note_shares(oracle: Oracle, switch: Switch) -> Iterator[str]:
+    was_sealed = set(switch.before.counting).difference(record.id for record in switch.before.tail)
+    for record_id in set(_list_reweighted(switch)).intersection(switch.after.counting):
+        weight = switch.after.weights[record_id]
+        if weight == 0:
+            yield "waiting branch"
+        elif weight < oracle.records[record_id].weight:
+            yield "sealed branch averaged" if record_id in was_sealed else "branch averaged"
+
+
 def qualifies(oracle: Oracle, record: Record, view: View) -> bool:
     """Return whether an update that does not count in `view` belongs in its tail."""
     if record.body.rollback_id != view.rollback_id:
@@ -124,7 +141,7 @@ def _check_report_of_sum(oracle: Oracle, switch: Switch) -> Iterator[str]:
     if any(oracle.get_reset(reset).is_restore for reset in new_resets):
         expect(switch.review.sum_check.wrong is None, "a node still reports a wrong sum after a restore")
         return
-    changed = set(before.counting).symmetric_difference(after.counting)
+    changed = _list_reweighted(switch)
     can_check = all(oracle.records[record_id].body.delta_hash in switch.blobs for record_id in changed)
     is_wrong = not np.array_equal(oracle.compute_error(before), oracle.compute_error(after))
     is_reported = switch.review.is_wrong_sum

@@ -6,7 +6,7 @@ signed for it. It uses `crdt` only for its data types.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -38,6 +38,7 @@ class View:
         log: Its history, followed by the updates of its tail that count.
         tail: Its whole tail.
         counting: The ids of the updates that count, in log order.
+        weights: Their weights, including their shares. tests/swarm/crdt/test_branches.py checks the shares.
         total: Its accumulator.
     """
 
@@ -48,6 +49,7 @@ class View:
     log: tuple[Record, ...]
     tail: tuple[Record, ...]
     counting: tuple[bytes, ...]
+    weights: Mapping[bytes, int]
     total: Sum
 
     @classmethod
@@ -66,6 +68,7 @@ class View:
             log=log,
             tail=tail,
             counting=tuple(record.id for position, record in enumerate(log) if position not in removed),
+            weights={record.id: record.weight for record in records.iter_visible()},
             total=read_sum(replica),
         )
 
@@ -173,20 +176,20 @@ class Oracle:
     def add_update(self, record: Record, delta: bytes) -> None:
         decoded = to_fixed_point(decode_delta(delta, num_coordinates=NUM_COORDINATES))
         term = np.zeros(NUM_COORDINATES, np.int64)
-        term[decoded.indices] = decoded.values.astype(np.int64) * record.body.weight
+        term[decoded.indices] = decoded.values.astype(np.int64)
         self._terms[record.id] = term
         self.records[record.id] = record
         self.deltas[record.body.delta_hash] = delta
 
-    def compute_sum(self, record_ids: Iterable[bytes]) -> Sum:
+    def compute_sum(self, weights: Mapping[bytes, int]) -> Sum:
         total = np.zeros(NUM_COORDINATES, np.int64)
-        for record_id in record_ids:
-            total += self._terms[record_id]
+        for record_id, weight in weights.items():
+            total += weight * self._terms[record_id]
         return total
 
     def compute_error(self, view: View) -> Sum:
         """Return the difference between a node's accumulator and the sum of the updates that count there."""
-        return view.total - self.compute_sum(view.counting)
+        return view.total - self.compute_sum({record_id: view.weights[record_id] for record_id in view.counting})
 
     def get_membership(self, decisions: Iterable[bytes]) -> Membership:
         return Membership(self.effects[decision] for decision in decisions)

@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, Message, Refusal, Welcome, decode_message, encode_message
 from spikemesh.swarm.crdt import Guest, ManifestBody, Record, SyncMessage
+from spikemesh.swarm.crdt.sealing import append_tail
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.sync.rpc import call_peer
@@ -56,7 +55,7 @@ class Rogue:
         """
         chain = self._chain if ignores_news and self._chain is not None else self._copy_state(victim)
         padding = [self._sign_padding(chain.template, number) for number in range(num_padding)]
-        total = chain.total + self._world.oracle.compute_sum(record.id for record in padding)
+        total = chain.total + self._world.oracle.compute_sum({record.id: record.weight for record in padding})
         if is_sum_wrong:
             total[self._world.swarm.rng.randrange(len(total))] += 1
             self.has_forged = True
@@ -69,7 +68,7 @@ class Rogue:
 
     def _copy_state(self, node: Node) -> _Chain:
         view = View.copy(node.ledger.replica)
-        return _Chain(replace(node.ledger.manifest.body, signer=self.id), view.log, view.total)
+        return _Chain(append_tail(node.ledger.records, self.id).body, view.log, view.total)
 
     def _sign_padding(self, template: ManifestBody, number: int) -> Record:
         as_guest = {"guest": Guest(peer_id(PADDING_GUEST), 0), "invite": None} if number % 2 else {}

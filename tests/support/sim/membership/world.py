@@ -123,7 +123,8 @@ class World:
         self.machines: dict[int, Machine] = {}
         self.lives: list[tuple[list[Switch], bool]] = []
         self.restore_points: list[RestorePoint] = []
-        self._seqs = count(1)
+        self._delta_seeds = count(1)
+        self._last_seqs = Counter[int]()
 
     @property
     def nodes(self) -> list[Node]:
@@ -216,8 +217,8 @@ class World:
 
     def sign(self, signer: int, **fields: Any) -> tuple[Record, bytes]:
         """Sign an update with a new sequence number and a new delta, unless `fields` has them."""
-        number = next(self._seqs)
-        defaults = {"seq": number, "delta": make_delta(number)}
+        self._last_seqs[signer] += 1
+        defaults = {"seq": self._last_seqs[signer], "delta": make_delta(next(self._delta_seeds))}
         record, delta = make_update(signer, **defaults | fields)
         self.oracle.add_update(record, delta)
         return record, delta
@@ -230,6 +231,7 @@ class World:
             "invite": self.swarm.members[index].invite,
             "rollback_id": records.manifest.body.rollback_id,
             "clock": records.next_clock,
+            "version_vector": None if "guest" in fields else records.make_version_vector(node.id),
         }
         record, delta = self.sign(index, **defaults | fields)
         is_accepted = await node.publish(record, delta)

@@ -32,6 +32,14 @@ INVALID_VALUES: dict[str, tuple[Any, ...]] = {
         [[0, 2, "retracted"], [1, 2, "rolled back"]],
         [[1, 2, "retracted"], [0, 1, "retracted"]],
     ),
+    "shares": (
+        [[-1, b"\1"]],
+        [[0, b""]],
+        [[1, b"\1\1"]],
+        [[0, b"\x80"]],
+        [[0, b"\1\1"], [1, b"\1"]],
+        [[1, b"\1"], [0, b"\1"]],
+    ),
     "chunks": ([], [[LOW, 1]] * 2, [[LOW[1:], 1]], [[LOW, -1]], [[LOW, MAX_CHUNK_BYTES + 1]]),
 }
 
@@ -44,7 +52,8 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     for field, values in INVALID_VALUES.items():
         for value in values:
             yield f"{field} = {value!r:.60}", sign(msgspec.msgpack.encode({**VALID, field: value}))
-        yield f"without {field}", sign(msgspec.msgpack.encode({k: v for k, v in VALID.items() if k != field}))
+        if field != "shares":  # It is left out when it is empty.
+            yield f"without {field}", sign(msgspec.msgpack.encode({k: v for k, v in VALID.items() if k != field}))
     yield "unknown field", sign(msgspec.msgpack.encode({**VALID, "more": 1}))
     yield "other order", sign(msgspec.msgpack.encode(dict(reversed(VALID.items()))))
     pages = [[number.to_bytes(32, "little"), 1] for number in range(MAX_MANIFEST_BYTES // 32)]

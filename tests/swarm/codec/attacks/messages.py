@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from spikemesh.swarm.codec import MAX_RECORD_BYTES
+
 HASH = bytes(32)
 PEER_ID = b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
@@ -92,7 +94,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         yield "hello", {"proof": proof, "run_id": HASH, "address": PEER}
         yield "welcome", {"proof": proof, "peers": []}
     yield "submission", {"record": b""}
-    yield "submission", {"record": bytes(1025)}
+    yield "submission", {"record": bytes(MAX_RECORD_BYTES + 1)}
     yield "verdict", {"state": "maybe"}
     yield "verdict", {"state": "refused", "reason": "x" * 1025}
     yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
@@ -120,7 +122,7 @@ def _invalid_sync_fields() -> Iterator[dict[str, Any]]:
     yield {"accumulator_digest": HASH + b"\0"}
     yield {"is_full": 1}
     yield {"manifest": bytes(4 * MIB + 1)}
-    for records in ([b""], [bytes(1025)], [b"x"] * 513):
+    for records in ([b""], [bytes(MAX_RECORD_BYTES + 1)], [b"x"] * 513):
         yield {"records": records}
     for wanted in ([HASH[1:]], [HASH] * 513):
         yield {"wanted": wanted}

@@ -69,6 +69,7 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
         "seq": (0, *not_counters),
         "round": (0, (1 << 20) + 1),
         **dict.fromkeys(("rollback_id", "clock", "num_tokens", "step", "time_s"), not_counters),
+        "version_vector": (bytes(7), bytes(8 * 257), "", 0),
         "name": ("x" * 33, b"x", None),
         "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
     }
@@ -91,7 +92,7 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "bytes in more bytes", sign(body.replace(b"\xc4\x20", b"\xc5\x00\x20", 1))
     yield "array in more bytes", sign(b"\xdc\x00\x0f" + body[1:])
     yield "float of 32 bits", sign(body[:-1] + b"\xca\x3f\x00\x00\x00")
-    yield "too long", sign(body + bytes(1024))
+    yield "too long", sign(body + bytes(4096))
     yield "huge array", sign(b"\xdd\xff\xff\xff\xff" + body[1:])
     yield "huge bytes", sign(body.replace(b"\xc4\x20", b"\xc6\xff\xff\xff\xff", 1))
     yield "deep", sign(body[:-1] + b"\x91" * 700)
