@@ -110,6 +110,7 @@ nav:
       - Specifications:
           - design/membership.md
           - design/rival-resets.md
+          - design/partitions.md
           - design/guests.md
           - design/weighting.md
           - design/buffers.md
