@@ -31,6 +31,7 @@ METHODS = (
     "{diloco.4x96.lr0.8_momentum0.6,"
     "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr2.5}"
 )
+LABEL_SKEW = "different_data.label_skew:{letters,curves}.workers{2,3}"
 SOAK = "soak.seed{1,2}"
 OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
 GGUF_FILES = "edge.llama:aided.{1,4}M.Q{8,4}_0"
@@ -48,9 +49,8 @@ ROWS = {
     "Distinct model digests among five nodes": (f"{DEMO}.different_digests", ".0f"),
     "Peak memory of a worker (MB)": (f"{DEMO}.peak_rss", "MB"),
     "Wall time of the default demo (s)": (f"{DEMO}.wall_seconds", ".0f"),
-    "Synchronous federated averaging": ("different_data.digits:rounds{10,50}.federated", ".2f"),
-    "`attach` at equal speeds": ("different_data.digits:rounds{10,50}.equal", ".2f"),
-    "`attach` with one worker five times slower": ("different_data.digits:rounds{10,50}.slow", ".2f"),
+    "Synchronous federated averaging": (f"{LABEL_SKEW}.federated", ".1%"),
+    "`attach` with one worker three times slower": (f"{LABEL_SKEW}.slow", ".1%"),
     "One kind of text each, emulated": ("different_data.text:split.excess", ".1%"),
     "The same with one worker three times slower": ("different_data.text:slow.excess", ".1%"),
     "That run with real processes": ("different_data.text:slow.processes.excess", ".1%"),

@@ -3,7 +3,7 @@
 The parts are:
 
     digits      three `attach` workers with different classes, against synchronous federated averaging (5 minutes)
-    label_skew  the same on two tasks to which no rule was fitted, with one worker three times slower (8 minutes)
+    label_skew  the same on two tasks to which no rule was fitted, with one worker three times slower (12 minutes)
     text        `nano` on code, a dictionary and prose, against mixed shards of the same text (10 minutes)
     same_data   what the floor under the head's second moments costs if all workers have the same data (25 minutes)
     blocked     how long `attach` blocks a loop with 40 M parameters (3 minutes, on an idle machine)
