@@ -20,6 +20,13 @@ from spikemesh.swarm.codec import WEIGHT_ONE
 from spikemesh.swarm.crdt import RecordSet, Update
 from spikemesh.swarm.node import Node
 
+MAX_LONE_ROUNDS = 20
+"""A worker forgets its drift after this many rounds in a row without an update from anybody else.
+
+The drift of a lone worker no longer changes. That protects the others' work while they are briefly away, but it would
+keep this worker from learning its own data forever.
+"""
+
 
 class DriftCorrection:
     """Compares one worker's updates with the others', and limits them while the two point in different directions.
@@ -40,6 +47,7 @@ class DriftCorrection:
         self._records = records  # Those at the end of the last round.
         latest = records.get_latest(self._node.id)
         self._disagrees = latest is not None and latest.disagrees
+        self._num_lone_rounds = 0
         self._meter = AgreementMeter(self._outer)
         self._drift: Drift | None = None  # It takes disk space, and so exists only while it is being canceled.
 
@@ -56,12 +64,13 @@ class DriftCorrection:
         self._records = records
 
         have_others_trained = any(update.worker != self._node.id for update in arrivals)
+        self._num_lone_rounds = 0 if have_others_trained else self._num_lone_rounds + 1
         disagrees = self._meter.measure(have_others_trained=have_others_trained)
         if disagrees is not None:
             self._disagrees = disagrees
         does_anyone_disagree = self._disagrees or self._do_others_disagree(records)
 
-        if not does_anyone_disagree:
+        if not does_anyone_disagree or self._num_lone_rounds > MAX_LONE_ROUNDS:
             self._drift = None
         elif self._drift is None:
             self._drift = Drift(self._outer, self._scratch_folder)
