@@ -17,7 +17,7 @@ from spikemesh.diloco.outer.disagreement import AgreementMeter, Drift
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.codec import WEIGHT_ONE
-from spikemesh.swarm.crdt import RecordSet, Update
+from spikemesh.swarm.crdt import RecordSet, Term, iter_terms
 from spikemesh.swarm.node import Node
 
 MAX_LONE_ROUNDS = 20
@@ -63,7 +63,7 @@ class DriftCorrection:
             arrivals = []
         self._records = records
 
-        have_others_trained = any(update.worker != self._node.id for update in arrivals)
+        have_others_trained = any(update.worker != self._node.id for update, _ in arrivals)
         self._num_lone_rounds = 0 if have_others_trained else self._num_lone_rounds + 1
         disagrees = self._meter.measure(have_others_trained=have_others_trained)
         if disagrees is not None:
@@ -75,7 +75,7 @@ class DriftCorrection:
         elif self._drift is None:
             self._drift = Drift(self._outer, self._scratch_folder)
         else:
-            self._drift.cancel(total_weight=sum(update.weight for update in arrivals) / WEIGHT_ONE)
+            self._drift.cancel(total_weight=sum(weight for _, weight in arrivals) / WEIGHT_ONE)
 
     def record_update(self, result: RoundResult) -> RoundResult:
         """Note what this worker sends. Return the update with a flag that tells the others whether it disagrees."""
@@ -89,11 +89,14 @@ class DriftCorrection:
         keys = (key for key in records.counts if key != self._node.id and records.is_member(key))
         return any(update is not None and update.disagrees for update in map(records.get_latest, keys))
 
-    def _find_arrivals(self, records: RecordSet) -> list[Update] | None:
-        """Return what has arrived since the last round, or None if an update was removed, which may be poison."""
+    def _find_arrivals(self, records: RecordSet) -> list[Term] | None:
+        """Return the updates that have arrived since the last round, with their weights.
+
+        Return None if an earlier update has lost weight. It was either removed, and may be poison, or averaged after a
+        partition, which would look as if the others had trained against it.
+        """
         try:
-            if any(self._records.iter_gained(records)):  # Updates that counted then, and no longer do.
-                return None
-            return [record.body for record in records.iter_gained(self._records)]
+            terms = list(iter_terms(self._records, records))
         except (BlobMissing, StoreCorrupt):  # After a race between sealers, the old history may be gone.
             return None
+        return None if any(weight < 0 for _, weight in terms) else terms
