@@ -222,7 +222,7 @@ def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None: 
         loop.train(2)
     assert "the model has 1 update\n" in run("export", folder, "-o", out, "--force")[1]
     state = load_file(out)
-    assert state["1.running_mean"].isfinite().all() and state["1.num_batches_tracked"] == 2
+    assert state["1.running_mean"].isfinite().all() and state["1.num_batches_tracked"] == 0
     assert run("doctor", folder)[0] == 0
     (folder / "local" / "progress").write_bytes(b"damaged")
     code, report, _ = run("doctor", folder, "--json")

@@ -14,11 +14,12 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, iter_terms
 from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS, MAX_WORKERS, VECTOR_ENTRY, VersionVector
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, decide_restore
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.swarm.crdt.sealing import MAX_LATER_UPDATES, needs_other_sealer, seal
+from spikemesh.swarm.crdt.sealing import MAX_LATER_UPDATES, seal
 from tests.swarm.crdt.builders import (
     ADA,
     BO,
     CY,
+    FOUNDER,
     START,
     Seal,
     apply,
@@ -68,6 +69,13 @@ def check_terms(before: RecordSet, after: RecordSet) -> None:
     for update, weight in iter_terms(before, after):
         weights[update.delta_hash] += weight
     assert {delta: weight for delta, weight in weights.items() if weight} == get_weights(after)
+
+
+def seal_without_archive(records: RecordSet) -> RecordSet:
+    """Seal on a node that has only the deltas of its tail."""
+    stored = {record.body.delta_hash for record in records.tail.values()}
+    draft = seal(records, FOUNDER, stored.__contains__)
+    return records.with_manifest(make_manifest(draft.body, draft.history))
 
 
 COMMON = train(START, [ADA, BO, CY], 2)
@@ -155,7 +163,7 @@ def test_turns_and_a_worker_whose_friends_have_left_count_in_full() -> None:
 
 
 def test_one_round_without_contact_counts_in_full_however_late() -> None:
-    records = apply(merge(apply(GROUP, Seal()), train(COMMON, [CY], 1)), Seal())
+    records = seal_without_archive(merge(apply(GROUP, Seal()), train(COMMON, [CY], 1)))
     assert count_shares(records, [ADA, BO, CY]) == {FULL_SHARE: len(records)}
 
 
@@ -189,12 +197,11 @@ def test_reset_during_the_partition_does_not_fix_the_shares() -> None:
 def test_branch_is_given_up_if_the_sealer_lacks_a_delta_of_its_rival() -> None:
     records = merge(GROUP, SEALED_LONER)
     lost = SEALED_LONER.manifest.history[len(COMMON)].body.delta_hash
-    assert needs_other_sealer(records, lambda delta: delta != lost)
     draft = seal(records, CY, lambda delta: delta != lost)
     assert get_weights(records.with_manifest(make_manifest(draft.body, draft.history))) == get_weights(LONER)
 
     older = SEALED_LONER.manifest.history[len(COMMON) - 1].body.delta_hash
-    assert not needs_other_sealer(records, lambda delta: delta != older)
+    assert seal(records, CY, lambda delta: delta != older).body == seal(records, CY).body
 
 
 def test_branch_is_given_up_once_much_was_trained_without_it() -> None:
@@ -246,6 +253,24 @@ def test_long_branch_takes_over_from_a_sealed_one_only_if_it_also_outweighs_the_
     assert get_weights(apply(too_late, Seal())) == get_weights(too_late)
 
 
+def test_group_that_was_briefly_split_itself_wins_as_a_whole() -> None:
+    group = train(merge(train(COMMON, [ADA], 3), train(COMMON, [BO], 3)), [ADA, BO], LONG)
+    assert get_weights(merge(group, train(COMMON, [CY], LONG + 8))) == get_weights(group)
+
+
+def test_seal_in_the_middle_of_an_arriving_long_branch_does_not_change_the_winner() -> None:
+    larger = train(COMMON, [CY], 20)
+    halfway = apply(merge(apply(train(COMMON, [ADA], 12), Seal()), train(COMMON, [CY], 10)), Seal())
+    assert get_weights(apply(merge(halfway, larger), Seal())) == get_weights(larger)
+
+
+def test_losing_branch_needs_no_delta_of_the_winner_and_stays_out() -> None:
+    winner = apply(train(COMMON, [ADA], 40), Seal())
+    healed = seal_without_archive(merge(winner, train(COMMON, [CY], 10)))
+    in_flight = train(winner, [ADA], 1)
+    assert get_weights(seal_without_archive(merge(healed, in_flight))) == get_weights(in_flight)
+
+
 def test_retracting_one_update_does_not_let_the_other_long_branch_take_over() -> None:
     larger = train(COMMON, [ADA], LONG + 1)
     healed = apply(merge(larger, train(COMMON, [CY], LONG)), Seal())
@@ -295,5 +320,6 @@ def test_version_vector_lists_the_most_recent_workers_and_takes_the_others_as_me
     records = START.insert(make_record(key, clock=clock, version_vector=b"") for clock, key in enumerate(keys))
     encoded = records.make_version_vector(ADA)
     assert len(encoded) == MAX_WORKERS * VECTOR_ENTRY.size
-    assert VersionVector(encoded).get_seq(keys[-1]) == 1
-    assert VersionVector(encoded).get_seq(keys[0]) > 1
+    vector = VersionVector(make_record(ADA, version_vector=encoded).body)
+    assert vector.get_seq(keys[-1]) == 1
+    assert vector.get_seq(keys[0]) > 1

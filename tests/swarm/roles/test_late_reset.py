@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from spikemesh.swarm.crdt import Record
-from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, seal
+from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles.sealer import sign_draft
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import make_identity, make_update, peer_id
@@ -50,6 +51,34 @@ def test_late_reset_keeps_the_later_training(backend: str, command: str) -> None
             assert node.ledger.sum_check.wrong is None
 
     run_in_mesh(backend, scenario)
+
+
+def test_late_reset_keeps_the_outcome_of_a_partition_that_the_admin_has_seen_only_half_of() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(ADMIN)
+        sealer = await mesh.join(SEALER, budget_bytes=0)
+        await mesh.join(MEMBER, is_connected=False)
+        for number in (SEALER, DEPARTED):
+            await mesh.decide(AddSealer(peer_id(number)))
+        await mesh.train(ADMIN, 4)
+        await mesh.wait_until(lambda: len(sealer.ledger.records) == 4, timeout_s=60.0)
+        await mesh.stop(ADMIN)
+        await mesh.train(MEMBER, 4)
+        await mesh.connect(MEMBER)
+        await mesh.settle(8)
+        for _ in range(NUM_LATER // 16):
+            await mesh.train(SEALER, 16)
+            await mesh.seal(SEALER)
+        await mesh.settle(8 + NUM_LATER)
+        digest = sealer.ledger.replica.digest
+
+        await mesh.join(ADMIN, is_connected=False)
+        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+        await mesh.connect(ADMIN)
+        await mesh.settle(8 + NUM_LATER)
+        assert sealer.ledger.replica.digest == digest
+
+    run_in_mesh("gossip", scenario)
 
 
 def test_training_returns_with_a_sealer_that_was_offline_when_the_reset_arrived() -> None:

@@ -30,7 +30,7 @@ from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_str
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
-from spikemesh.swarm.crdt.branches import MAX_WORKERS, VECTOR_ENTRY
+from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
 from spikemesh.utils.coordinates import TensorSpec
 
@@ -211,6 +211,7 @@ def _find_body_problems(body: Update) -> Iterator[str]:
         num_entries, remainder = divmod(len(body.version_vector), VECTOR_ENTRY.size)
         if remainder or num_entries > MAX_WORKERS:
             yield f"a version vector must have at most {MAX_WORKERS} entries of {VECTOR_ENTRY.size} bytes"
+        yield from check_range("seq", body.seq, 1, MAX_SEQ)  # The others' vectors must be able to list it.
         if body.guest is not None:
             yield "a guest's update must not have a version vector"
     yield from check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)

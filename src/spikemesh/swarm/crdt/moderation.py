@@ -29,7 +29,7 @@ from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
-from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, make_manifest, restore_rivals, seal
+from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, copy_shares, make_manifest, restore_rivals, seal
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
 MAX_EXEMPT = 256
@@ -116,7 +116,7 @@ def decide(records: RecordSet, action: Action, has_delta: HasDelta = lambda _: T
     effects = _find_effects(records, action)
 
     # Removals are ranges of positions in the history. Sealing the tail first gives every update a position.
-    sealed = seal(records, records.roster.admin, has_delta)
+    sealed = seal(records, records.roster.admin, has_delta).with_tallies_from(records.manifest)
     if isinstance(action, Rollback):
         first = _find_positions(sealed, action.id)[0]
         rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
@@ -335,11 +335,7 @@ def _replay(current: Manifest, wanted: Manifest) -> Manifest:
 
     # The saved sum has the shares of `wanted`, and a partition that has healed since may have changed them.
     history = current.history.extend(record.with_share(FULL_SHARE) for record in missing)
-    changed = current.body.find_changed_shares(wanted.body, num_common)
-    shares = {position: wanted.body.get_share(position) for position in changed}
-    for record in later.values():
-        shares.update(dict.fromkeys(history.find_id(record.id), record.share))
-    return _with_removals(current.body.with_shares(shares), history, iter_removals())
+    return copy_shares(_with_removals(current.body, history, iter_removals()), wanted)
 
 
 def _with_removals(body: ManifestBody, history: History, ascending: Iterable[Removal]) -> Manifest:

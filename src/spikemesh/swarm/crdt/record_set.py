@@ -23,7 +23,7 @@ from itertools import chain
 import msgspec
 from blake3 import blake3
 
-from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_waiting
+from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
@@ -140,7 +140,7 @@ class RecordSet:
                 delta_hash = record.body.delta_hash
                 lowest_ids[delta_hash] = min(record.id, lowest_ids.get(delta_hash, record.id))
         ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
-        shares = compute_shares(record for record in ordered if record.id not in self.waiting)
+        shares = compute_shares(find_conflicts(record for record in ordered if record.id not in self.waiting))
         shares.update(dict.fromkeys(self.waiting, 0))
         return {
             record.id: record.with_share(shares.get(record.id, FULL_SHARE))
@@ -275,7 +275,7 @@ class RecordSet:
 
     def make_version_vector(self, signer: bytes) -> bytes:
         """Return the version vector for a new update of `signer` that was trained on this set."""
-        # An update that the admin has removed counts as merged, because it is no sign of lost contact.
+        # An update that the admin has removed counts as received, because it is no sign of lost contact.
         tallies = self.manifest.tallies.workers
         latest = {key: msgspec.structs.replace(tally.latest, seq=tally.max_seq) for key, tally in tallies.items()}
         for key, update in self._latest_unsealed.items():

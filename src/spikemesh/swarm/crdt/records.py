@@ -145,7 +145,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         round: The round that produced the delta, counted from 1. A joining node uses this number to estimate
             how far the run has progressed.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
-        version_vector: For each other worker, the sequence number of the newest update that the signer had merged, as
+        version_vector: For each other worker, the sequence number of the newest update that the signer had received, as
             encoded by `branches.encode_version_vector`. An update without one, such as a guest's, is on no branch.
         num_tokens: Number of tokens that the round trained on.
         step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.

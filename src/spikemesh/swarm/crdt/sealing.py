@@ -11,11 +11,17 @@ See docs/design/partitions.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VersionVector, compute_shares, has_merged
+from spikemesh.swarm.crdt.branches import (
+    MAX_SEQ,
+    MAX_WORKERS,
+    VersionVector,
+    compute_shares,
+    find_conflicts,
+    select_connected,
+)
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
@@ -55,53 +61,78 @@ def seal(records: RecordSet, signer: bytes, has_delta: HasDelta = lambda _: True
     draft = append_tail(records, signer)
     if not records.waiting:
         return draft
-    fork = _find_fork(records.manifest, _list_waiting(records), has_delta)
-    if not fork.is_reached:
-        return draft
-    entries = _list_sealed(draft, fork.position)
-    shares = dict.fromkeys(records.waiting, FULL_SHARE) | compute_shares(entry.record for entry in entries)
+    waiting = [records.tail[record_id] for record_id in sorted(records.waiting)]
+    fork = _find_fork(records.manifest, waiting)
+    entries = _list_sealed(draft, fork)
+    window = [entry.record for entry in entries]
 
-    # Some workers have trained on the model as it is now. The more they did, the more a change would harm.
-    contested = [entry.record for entry in entries if entry.record.id in shares]
-    revived = [record for record in contested if record.share == 0 and shares[record.id] > 0]
-    dropped = [record for record in contested if record.share > 0 and shares[record.id] == 0]
-    changed_ids = {record.id for record in (*revived, *dropped)}
-    counting = (record for _, record, _ in entries if record.share > 0 and record.id not in changed_ids)
-    later = _list_later(counting, revived)
-    if dropped and revived:  # The other branch takes over, and their updates would not fit it.
-        shares.update((record.id, 0) for record in later)
-        is_worthwhile = len(revived) >= len(dropped) + len(later)
-    else:
-        is_worthwhile = len(later) <= max(len(revived), MAX_LATER_UPDATES)
-    return _with_shares(draft, entries, shares) if is_worthwhile else draft
+    # Other partitions within the window keep their outcome. A waiting update without any conflict was a false alarm.
+    contested = compute_shares(select_connected(find_conflicts(window), records.waiting))
+    cleared = dict.fromkeys(records.waiting.difference(contested), FULL_SHARE)
+    changes = _decide_changes(window, contested)
+
+    # A branch must not lose only that part of its updates which lies within reach.
+    is_cut_off = fork > 0 and fork <= len(records.manifest.history) - MAX_CORRECTED
+    lowered = [record for record in window if changes.get(record.id, FULL_SHARE) < record.share]
+    has_deltas = all(has_delta(record.body.delta_hash) for record in window if record.id in changes)
+    if not has_deltas or (lowered and is_cut_off):
+        changes = {}
+    return _with_shares(draft, entries, changes | cleared)
 
 
-def needs_other_sealer(records: RecordSet, has_delta: HasDelta) -> bool:
-    """Return whether `seal` would give up the waiting updates, but a sealer with more deltas still might not."""
-    waiting = _list_waiting(records)
-    others = (record for record in records.unsealed.values() if record.id not in records.waiting)
-    if not waiting or len(_list_later(others, waiting)) > max(len(waiting), MAX_LATER_UPDATES):
-        return False
-    return not _find_fork(records.manifest, waiting, has_delta).is_reached
+def _decide_changes(window: Sequence[Record], shares: Mapping[bytes, int]) -> dict[bytes, int]:
+    """Return the changes that give updates of `window` these `shares`, or none if it is too late for that."""
+    changes = {record.id: shares[record.id] for record in window if shares.get(record.id, record.share) != record.share}
+    raised = [record for record in window if changes.get(record.id, 0) > record.share]
+    dropped = [record for record in window if changes.get(record.id) == 0]
+
+    # These workers had received the raised updates, and so have trained on a model in which those counted too little.
+    unchanged = (record for record in window if record.share > 0 and record.id not in changes)
+    trained_meanwhile = _select_receivers(unchanged, raised)
+    if not (raised and dropped):
+        is_too_late = len(trained_meanwhile) > max(len(raised), MAX_LATER_UPDATES)
+        return {} if is_too_late else changes
+
+    # The other branch takes over. What was trained on the dropped one would not fit it, and must go too.
+    misfits = _select_receivers(trained_meanwhile, dropped)
+    if len(raised) < len(dropped) + len(misfits):
+        return {}
+    return changes | {record.id: 0 for record in misfits}
 
 
 def restore_rivals(before: Manifest, after: Manifest, has_delta: HasDelta) -> Manifest:
-    """Return the draft `after`, in which the admin removes updates of `before`, with new shares for their rivals."""
-    fork = _find_fork(before, before.iter_gained(after), has_delta)
-    entries = _list_sealed(after, fork.position)
-    old_shares = compute_shares(entry.record for entry in _list_sealed(before, fork.position))
-    new_shares = compute_shares(entry.record for entry in entries)
-    shares = {}
+    """Return the draft `after`, in which the admin removes updates of `before`, with new shares for their rivals.
+
+    `before` should know its tallies, because computing them would read the whole history.
+    """
+    removed = list(before.iter_gained(after))
+    fork = _find_fork(before, removed)
+    old_conflicts = find_conflicts(entry.record for entry in _list_sealed(before, fork))
+    old_shares = compute_shares(select_connected(old_conflicts, (record.id for record in removed)))
+    entries = [entry for entry in _list_sealed(after, fork) if entry.record.id in old_shares]
+    new_shares = compute_shares(find_conflicts(entry.record for entry in entries))
+
+    changes = {}
     for _, record, _ in entries:
-        if record.id not in old_shares:
-            continue
         share = new_shares.get(record.id)
         if share is None:  # It has no rivals left.
-            shares[record.id] = FULL_SHARE
+            changes[record.id] = FULL_SHARE
         elif share != old_shares[record.id] and 0 < share < FULL_SHARE and 0 < record.share < FULL_SHARE:
             # Only an average is adjusted. Retracting one update must not let another branch take over.
-            shares[record.id] = share
-    return _with_shares(after, entries, shares)
+            changes[record.id] = share
+    changed = (record for _, record, _ in entries if changes.get(record.id, record.share) != record.share)
+    has_deltas = all(has_delta(record.body.delta_hash) for record in changed)
+    return _with_shares(after, entries, changes) if has_deltas else after
+
+
+def copy_shares(draft: Manifest, source: Manifest) -> Manifest:
+    """Return `draft` with the shares of `source` for the updates that both of them seal."""
+    changes = {}
+    for position, record, removal in draft.iter_differences(source):
+        original = source.find_visible(record.id)
+        if removal is None and original is not None and original.share != record.share:
+            changes[position] = original.share
+    return make_manifest(draft.body.with_shares(changes), draft.history)
 
 
 def _list_sealed(manifest: Manifest, start: int) -> list[Entry]:
@@ -114,14 +145,19 @@ def _with_shares(draft: Manifest, entries: Iterable[Entry], shares: Mapping[byte
     return make_manifest(draft.body.with_shares(changes), draft.history)
 
 
-def _list_later(records: Iterable[Record], branch: Iterable[Record]) -> list[Record]:
-    """Return those of `records` whose workers had received a part of `branch`."""
+def _select_receivers(records: Iterable[Record], branch: Iterable[Record]) -> list[Record]:
+    """Return those of `records` whose workers had received a part of `branch`, or have trained it themselves."""
     firsts = _list_firsts(branch)
-    return [record for record in records if has_merged(record.body, firsts)]
 
+    def has_received(update: Update) -> bool:
+        vector = VersionVector(update)
+        for first in firsts:
+            newest_seq = update.seq if first.signer == update.signer else vector.get_seq(first.signer)
+            if first.seq <= newest_seq:
+                return True
+        return False
 
-def _list_waiting(records: RecordSet) -> list[Record]:
-    return [records.tail[record_id] for record_id in sorted(records.waiting)]
+    return [record for record in records if has_received(record.body)]
 
 
 def _list_firsts(branch: Iterable[Record]) -> list[Update]:
@@ -131,45 +167,33 @@ def _list_firsts(branch: Iterable[Record]) -> list[Update]:
     return list(firsts.values())[:MAX_WORKERS]
 
 
-class _Fork(NamedTuple):
-    """How far back the history must be read for a branch.
-
-    Attributes:
-        position: The position of the oldest update that the branch had not merged, or of the oldest within reach.
-        is_reached: Whether all such updates are within reach.
-        rival_firsts: The oldest of those updates of each worker.
-    """
-
-    position: int
-    is_reached: bool
-    rival_firsts: list[Update]
+def _find_fork(manifest: Manifest, branch: Iterable[Record]) -> int:
+    """Return the position from which the history has all rivals of `branch`, and any sealed part of that branch."""
+    # The rivals are among the updates that the branch had not received. In turn, the first rivals had not received any
+    # part of the branch, so a second walk from there finds that.
+    position, first_rivals = _walk_back(manifest, _list_firsts(branch))
+    own_position, _ = _walk_back(manifest, first_rivals)
+    return min(position, own_position)
 
 
-def _find_fork(manifest: Manifest, branch: Iterable[Record], has_delta: HasDelta) -> _Fork:
-    """Find the part of the history that has the rivals of `branch`, and any sealed part of that branch itself."""
-    fork = _walk_back(manifest, _list_firsts(branch), has_delta)
-    own_fork = _walk_back(manifest, fork.rival_firsts, has_delta)
-    return fork._replace(position=min(fork.position, own_fork.position))
-
-
-def _walk_back(manifest: Manifest, firsts: Sequence[Update], has_delta: HasDelta) -> _Fork:
-    """Find the sealed updates that some of `firsts` had not merged, but stop at a missing delta."""
-    vectors = {update.signer: VersionVector(update.version_vector or b"") for update in firsts}
+def _walk_back(manifest: Manifest, updates: Sequence[Update]) -> tuple[int, list[Update]]:
+    """Find each worker's oldest sealed update that one of `updates` had not received, and where the first one is."""
+    vectors = {update.signer: VersionVector(update) for update in updates}
     wanted_seqs = {}
     for key, tally in manifest.tallies.workers.items():
-        merged_seq = min((vector.get_seq(key) for worker, vector in vectors.items() if worker != key), default=MAX_SEQ)
-        if tally.num_updates and tally.latest.version_vector is not None and merged_seq < tally.latest.seq:
-            wanted_seqs[key] = merged_seq + 1
+        received_seqs = (vector.get_seq(key) for worker, vector in vectors.items() if worker != key)
+        received_seq = min(received_seqs, default=MAX_SEQ)
+        if tally.num_updates and tally.latest.version_vector is not None and received_seq < tally.latest.seq:
+            wanted_seqs[key] = received_seq + 1
 
     position = len(manifest.history)
     found = []
     for entry in manifest.iter_backward(max(0, position - MAX_CORRECTED)):
-        update = entry.record.body
-        is_missing = entry.removal is None and not has_delta(update.delta_hash)
-        if is_missing or not wanted_seqs:
+        if not wanted_seqs:
             break
         position = entry.position
+        update = entry.record.body
         if update.seq <= wanted_seqs.get(update.worker, 0):
             del wanted_seqs[update.worker]
             found.append(update)
-    return _Fork(position, position == 0 or not wanted_seqs, found)
+    return position, found

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.swarm.crdt import Manifest, RecordSet, Update, iter_terms
-from spikemesh.swarm.crdt.sealing import seal
+from spikemesh.swarm.crdt.sealing import append_tail, copy_shares, restore_rivals, seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.backend import NodeContext
@@ -85,7 +85,13 @@ def _draft_manifest(context: NodeContext, incoming: Manifest) -> Manifest | None
     complete = ledger.records.with_manifest(incoming)
     if all(ledger.store.blobs.has(record.body.delta_hash) for record in complete.tail.values()):
         return None
-    return seal(complete, context.identity.id)
+
+    # Partitions that this node has settled keep their outcome. So the shares come from its own history, as if the
+    # admin's updates had arrived there, and the reset had been signed afterward.
+    signer = context.identity.id
+    own = seal(ledger.records.insert(incoming.iter_gained(ledger.manifest)), signer)
+    draft = copy_shares(append_tail(complete, signer), own)
+    return restore_rivals(own.with_tallies_from(ledger.manifest), draft, ledger.store.blobs.has)
 
 
 def _can_build_on_own_sum(ledger: Ledger, incoming: Manifest) -> bool:

@@ -19,7 +19,7 @@ from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
-from spikemesh.swarm.crdt.sealing import needs_other_sealer, seal
+from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -131,8 +131,12 @@ class Sealer:
         ledger = self._ledger
 
         def would_give_up_early() -> bool:
+            records = ledger.records
+            if not records.waiting:
+                return False
+            signer = self._context.identity.id
             with contextlib.suppress(BlobMissing, StoreCorrupt):
-                return needs_other_sealer(ledger.records, ledger.store.blobs.has)
+                return seal(records, signer, ledger.store.blobs.has).body != seal(records, signer).body
             return False
 
         waited_s = 0.0

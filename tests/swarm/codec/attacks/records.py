@@ -92,6 +92,8 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "bytes in more bytes", sign(body.replace(b"\xc4\x20", b"\xc5\x00\x20", 1))
     yield "array in more bytes", sign(b"\xdc\x00\x0f" + body[1:])
     yield "float of 32 bits", sign(body[:-1] + b"\xca\x3f\x00\x00\x00")
+    unlistable = msgspec.structs.replace(UPDATE.body, version_vector=b"", seq=1 << 32)
+    yield "seq that no version vector can list", sign(msgspec.msgpack.encode(unlistable))
     yield "too long", sign(body + bytes(4096))
     yield "huge array", sign(b"\xdd\xff\xff\xff\xff" + body[1:])
     yield "huge bytes", sign(body.replace(b"\xc4\x20", b"\xc6\xff\xff\xff\xff", 1))
