@@ -44,7 +44,7 @@ def cut_off_founder(num_others: int, shared_rounds: int, rounds_apart: int) -> O
             _wait_for_round(nodes, shared_rounds)
         _meet(nodes)
         for side in (nodes[:1], nodes[1:]):
-            _train(side, shared_rounds + rounds_apart)
+            _train(side, rounds_apart)
         sides = [read_merged_weights(node.folder.path).theta for node in nodes[:2]]
         num_sealed = len(read_records(nodes[0].folder.path).manifest.history)
         _meet(nodes)
@@ -68,7 +68,7 @@ def share_bucket(shared_rounds: int, rounds_apart: int) -> Outcome:
         moved = bucket.rename(bucket.with_name("away"))
         bucket.touch()
         for node in nodes:
-            _train([node], count_rounds(node) + rounds_apart)
+            _train([node], rounds_apart)
         bucket.unlink()
         moved.rename(bucket)
         sides = [read_merged_weights(node.folder.path).theta for node in nodes]
@@ -85,17 +85,22 @@ def share_bucket(shared_rounds: int, rounds_apart: int) -> Outcome:
 def _create_nodes(root: Path, count: int, *options: str) -> list[NodeProcess]:
     folders = [RunFolder(root / f"node{index}") for index in range(count)]
     create_run(folders[0].path, "nano", {}, *options)
-    return [NodeProcess(folder, [*LOCAL, *options, "--seed", str(index)]) for index, folder in enumerate(folders)]
+    return [
+        NodeProcess(folder, [*LOCAL, *options, "--train", "--seed", str(index)]) for index, folder in enumerate(folders)
+    ]
 
 
 def _wait_for_round(nodes: Sequence[NodeProcess], round: int) -> None:
     wait_until(nodes, lambda: min(map(count_rounds, nodes)) >= round)
 
 
-def _train(nodes: list[NodeProcess], last_round: int) -> None:
+def _train(nodes: list[NodeProcess], num_rounds: int) -> None:
+    """Run nodes until they have published `num_rounds` updates each, on average."""
+    folder = nodes[0].folder.path
+    num_updates = len(read_records(folder)) + num_rounds * len(nodes)
     with LocalSwarm(nodes):
         _start_in_contact(nodes)
-        _wait_for_round(nodes, last_round)
+        wait_until(nodes, lambda: len(read_records(folder)) >= num_updates)
 
 
 def _start_in_contact(nodes: Sequence[NodeProcess]) -> None:
