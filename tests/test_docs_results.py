@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,8 @@ METHODS = (
     "swarm.4x96.top1_4,swarm.4x96.top1_16,swarm.4x96.top1_64,sparseloco.4x96.top1_64.lr2.5}"
 )
 LABEL_SKEW = "different_data.label_skew:{letters,curves}.workers{2,3}"
+APART = "{1,4,12}_rounds"
+FROM_START = "partitions.long:1+1.from_start.{4,12,16,17,48}_rounds"
 SOAK = "soak.seed{1,2}"
 OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
 GGUF_FILES = "edge.llama:aided.{1,4}M.Q{8,4}_0"
@@ -48,6 +51,12 @@ ROWS = {
     "Gap closed (%)": (f"{DEMO}.gap_closed", "%"),
     "Distinct model digests among five nodes": (f"{DEMO}.different_digests", ".0f"),
     "Peak memory of a worker (MB)": (f"{DEMO}.peak_rss", "MB"),
+    "One worker on each side": (f"partitions.matrix:1+1.{APART}.gossip.sealer_on_both.excess", "bpb"),
+    "Two workers on each side": (f"partitions.matrix:2+2.{APART}.gossip.sealer_on_both.excess", "bpb"),
+    "Three workers and one": (f"partitions.matrix:3+1.{APART}.gossip.sealer_on_both.excess", "bpb"),
+    "Loss above the better side's": (f"{FROM_START}.gossip.sealer_on_both.excess", "bpb"),
+    "Loss if both sides were always averaged": (f"{FROM_START}.mean", "bpb"),
+    "Loss if both sides were added": (f"{FROM_START}.sum", "bpb"),
     "Wall time of the default demo (s)": (f"{DEMO}.wall_seconds", ".0f"),
     "Synchronous federated averaging": (f"{LABEL_SKEW}.federated", ".1%"),
     "`attach` with one worker three times slower": (f"{LABEL_SKEW}.slow", ".1%"),
@@ -144,6 +153,9 @@ ROWS = {
 
 # Phrases in the page's prose, with the pattern and format of their figures.
 PHRASES = {
+    "in full would give {} bpb": ("partitions.matrix:1+1.12_rounds.sum", "bpb"),
+    "the excess is {} bpb": ("partitions.processes:1+3.gossip.12_rounds.excess", "bpb"),
+    "a bucket, it is {} bpb": ("partitions.laptops:1+1.bucket.12_rounds.excess", "bpb"),
     "{} times smaller than fp32": ("wire:wire.top25_times_smaller", ".0f"),
     "costs {} % in loss, and {} % with four real": ("swarm_scaling.{targets,processes}:top1_64.cost", ".1%"),
     "worker reaches {} bpb at top 1/4 and {} bpb": (f"{COMPRESSION}.swarm.1x96.top1_{{4,64}}", "bpb"),
@@ -217,6 +229,7 @@ MISSED_TARGETS = (
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed1.wall_seconds",
+    "partitions.long:1+1.from_start.16_rounds.{gossip,bucket}.sealer_on_{neither,first,second,both}.excess",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,mergekit_linear}",
     "neuron_kernels.avx2:neurons.over_{snntorch,norse}",
 )
@@ -292,6 +305,13 @@ def test_fuzzing_summary_matches_the_results() -> None:
     num_findings = sum(line["value"] for line in select(f"{fuzz}:findings"))
     assert f"ten decoders {num_inputs} coverage-guided" in PAGE
     assert f"had {num_findings:.0f} findings" in PAGE
+
+
+def test_sealers_and_buckets_do_not_change_the_outcome_of_a_partition() -> None:
+    losses = defaultdict[str, set[float]](set)
+    for line in DOCUMENTS["partitions.matrix"]["results"]:
+        losses[re.sub(r"\.(gossip|bucket)\..*", "", line["name"])].add(line["value"])
+    assert all(len(values) == 1 for values in losses.values())
 
 
 def test_planner_summary_matches_the_results() -> None:

@@ -2,7 +2,8 @@
 
 The part "matrix" emulates the training, and merges it with real nodes on a virtual clock. It covers three splits, three
 lengths and each place of the sealers, and two laptops that share a bucket. "long" does the same for two workers that
-never meet until the run ends. "processes" repeats two cells with real processes. They take 10, 4 and 10 minutes.
+are apart from the first round on. "processes" and "laptops" each repeat one cell with real processes. All parts
+together take about half an hour.
 """
 
 from __future__ import annotations
@@ -94,21 +95,24 @@ def measure_long(report: Report, scorer: Scorer) -> None:
 
 
 def measure_processes(report: Report, scorer: Scorer) -> None:
-    num_rounds = max(ROUNDS_APART)
-    cells = {
-        "1+3.gossip": lambda: partition_processes.cut_off_founder(3, SHARED_ROUNDS, num_rounds),
-        "1+1.bucket": lambda: partition_processes.share_bucket(SHARED_ROUNDS, num_rounds),
-    }
-    for name, run in cells.items():
-        outcome = run()
-        note = (
-            f"the first side had sealed {outcome.num_sealed} updates; "
-            f"{outcome.num_averaged} averaged, {outcome.num_discarded} discarded"
-        )
-        report_cell(report, f"{name}.{num_rounds}_rounds", scorer, outcome.sides, outcome.healed, note)
+    outcome = partition_processes.cut_off_founder(3, SHARED_ROUNDS, max(ROUNDS_APART))
+    report_processes(report, "1+3.gossip", scorer, outcome)
 
 
-PARTS = {"matrix": measure_matrix, "long": measure_long, "processes": measure_processes}
+def measure_laptops(report: Report, scorer: Scorer) -> None:
+    outcome = partition_processes.share_bucket(SHARED_ROUNDS, max(ROUNDS_APART))
+    report_processes(report, "1+1.bucket", scorer, outcome)
+
+
+def report_processes(report: Report, name: str, scorer: Scorer, outcome: partition_processes.Outcome) -> None:
+    note = (
+        f"the first side had sealed {outcome.num_sealed} updates; "
+        f"{outcome.num_averaged} averaged, {outcome.num_discarded} discarded"
+    )
+    report_cell(report, f"{name}.{max(ROUNDS_APART)}_rounds", scorer, outcome.sides, outcome.healed, note)
+
+
+PARTS = {"matrix": measure_matrix, "long": measure_long, "processes": measure_processes, "laptops": measure_laptops}
 
 
 def main() -> int:

@@ -6,13 +6,14 @@ only sealer.
 
 from __future__ import annotations
 
+import subprocess
 import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.model.support.processes import LOCAL, count_rounds, create_run, wait_until
+from benchmarks.model.support.processes import COMMAND, LOCAL, count_rounds, create_run, wait_until
 from benchmarks.swarm.support.emulation import Floats
 from benchmarks.swarm.support.scaling_runs import start_together
 from spikemesh.run.folder import RunFolder
@@ -59,8 +60,9 @@ def share_bucket(shared_rounds: int, rounds_apart: int) -> Outcome:
         nodes = _create_nodes(Path(root), 2, "--bucket", str(bucket))
         founder, friend = nodes
         _train([founder], shared_rounds // 2)
+        ticket = subprocess.check_output([*COMMAND, "ticket", str(founder.folder.path)], text=True).strip()
         with LocalSwarm([friend]):
-            friend.start(founder.folder.ticket_path.read_text().strip())
+            friend.start(ticket)
             _wait_for_round([friend], shared_rounds)
         _visit_bucket(founder, len(read_records(friend.folder.path)))
 
