@@ -107,9 +107,9 @@ def _admit_guests_of_removed_sealers(self: Roster, record: Record) -> bool:
     return _admits(self, record)
 
 
-def _gain_each_listing(self: Manifest, other: Manifest) -> Iterator[Record]:
+def _yield_each_listing(self: Manifest, other: Manifest) -> Iterator[Record]:
     for entry in self.iter_differences(other):
-        if entry.removal is None and not other.is_visible(entry.record.id):
+        if entry.removal is None:
             yield entry.record
 
 
@@ -137,7 +137,7 @@ MUTATIONS = {
     "a retracted delta may be replayed": patch.object(Manifest, "leaves_room_for", _forget_retracted_deltas),
     "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),
     "a removed sealer's guest updates count": patch.object(Roster, "admits", _admit_guests_of_removed_sealers),
-    "an update that is listed twice counts twice": patch.object(Manifest, "iter_gained", _gain_each_listing),
+    "an update that is listed twice counts twice": patch.object(Manifest, "iter_changed", _yield_each_listing),
     "a reset may build on a wrong sum": patch.object(admin, "check_reset", lambda *args, force: None),
     "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
     "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
