@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from spikemesh.run.admin.outcome import compare
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, iter_terms
 from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS, MAX_WORKERS, VECTOR_ENTRY, VersionVector
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, decide_restore
@@ -306,6 +307,14 @@ def test_restore_point_gets_its_own_shares_back(earlier: RecordSet) -> None:
     restored = apply_draft(healed, decide_restore(healed, earlier))
     assert get_weights(restored) == get_weights(earlier)
     check_terms(healed, restored)
+
+
+def test_preview_of_a_return_to_the_losing_side_lists_the_winners_updates_as_removed() -> None:
+    loser = apply(train(COMMON, [CY], LONG), Seal())
+    pinned = merge(loser, train(COMMON, [ADA], LONG + 1))
+    healed = apply(pinned, Seal())
+    preview = compare(healed, decide_restore(healed, pinned).records)
+    assert (len(preview.removed_updates), preview.num_restored_updates) == (LONG + 1, LONG)
 
 
 def test_moderation_makes_no_later_update_wait() -> None:

@@ -112,7 +112,8 @@ def test_long_branch_that_loses_is_reported_and_its_model_is_kept() -> None:
 
         await heal(mesh)
         assert get_digests(mesh.nodes[1])[1] == sealers_model
-        assert collect_statistics(mesh.nodes[1]).num_discarded == num_rounds
+        assert [collect_statistics(mesh.nodes[number]).num_own_discarded for number in (0, 1)] == [0, num_rounds]
+        assert collect_statistics(mesh.nodes[0]).num_discarded == num_rounds
         assert reviews[0].shrinks_updates
 
     run_in_mesh("gossip", scenario)

@@ -27,6 +27,7 @@ from spikemesh.run.merged_weights import (
 )
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, Roster, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.crdt.tallies import RemovalReason
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -49,6 +50,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         round: The worker's training round. For a guest's update, it is the round that the members had reached.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
+        share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
         num_bytes: The size of the delta.
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
@@ -65,6 +67,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     time_s: int
     round: int
     weight: float
+    share: float
     num_bytes: int
     num_tokens: int
     loss_change_nats: float | None
@@ -226,6 +229,7 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         time_s=body.time_s,
         round=body.round,
         weight=record.weight / WEIGHT_ONE,
+        share=record.share / FULL_SHARE,
         num_bytes=body.delta_bytes,
         num_tokens=body.num_tokens,
         loss_change_nats=body.loss_change,

@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt import Record, RecordSet
 
 Risk = Literal["outdated", "unseen members", "later training"]
 
@@ -105,7 +105,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         if self.revoked_invites:
             risks["unseen members"] = (
                 "whoever has a ticket with the revoked invite and is not listed as staying loses membership, even if "
-                "this node has never heard of them. Their unsealed updates are discarded unless this node has them"
+                "this node has never heard of them. Whatever they and the banned keys have trained is discarded, "
+                "unless this node or a sealer already has it"
             )
         if self.is_rollback:
             risks["later training"] = (
@@ -128,8 +129,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     """Describe the step from one record set to another."""
     old = before.roster
     new = after.roster
-    # `a.iter_gained(b)` yields the updates that count in `a` and not in `b`.
-    removed = list(before.iter_gained(after))
+    removed = _list_lost(before, after)
     revoked = [key for key in old.invites if old.is_invite_active(key) and not new.is_invite_active(key)]
     users = {key for invite in revoked for key in before.find_invite_users(invite)}
     # The invite of a sealer that has never published is unknown, so it may well stay a member.
@@ -150,7 +150,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_updates=after.num_visible,
         removed_updates=tuple(record.id.hex() for record in removed),
         num_removed_tokens=sum(record.body.num_tokens for record in removed),
-        num_restored_updates=sum(1 for _ in after.iter_gained(before)),
+        num_restored_updates=len(_list_lost(after, before)),
         revoked_invites=tuple(old.invites[key].name for key in revoked),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
         kept_keys=_format_keys({key for invite in revoked for key in new.revoked[invite]}),
@@ -159,6 +159,16 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         added_sealers=_format_keys(new.sealers - old.sealers),
         removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
     )
+
+
+def _list_lost(before: RecordSet, after: RecordSet) -> list[Record]:
+    """Return the updates that are removed in `after`, or whose side of a partition has lost there."""
+    lost = []
+    for record in before.iter_changed(after):
+        remaining = after.find_visible(record.id)
+        if remaining is None or remaining.share == 0 < record.share:
+            lost.append(record)
+    return lost
 
 
 def _find_newest_time_s(records: RecordSet) -> int | None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.notices import Code, Notice
-from spikemesh.run.monitor.health import ROLLBACK, find_notices
+from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
 
@@ -90,15 +90,25 @@ class Announcer:
                 num_averaged=stats.num_averaged,
             )
         if stats.num_discarded > self._num_discarded:
-            yield Notice.warning(
-                Code.BRANCH_DISCARDED,
-                "workers have trained without contact, and their models could not be averaged, so the updates of one "
-                f"side do not count; {stats.num_discarded} in all",
-                hint=f"If that side had the better model, the admin can return to its restore point with {ROLLBACK}.",
-                num_discarded=stats.num_discarded,
-            )
+            yield self._describe_discard(stats)
         self._num_averaged = stats.num_averaged
         self._num_discarded = stats.num_discarded
+
+    def _describe_discard(self, stats: NodeStatistics) -> Notice:
+        """Only a node whose own work is lost warns, because only it has saved the model of the losing side."""
+        text = (
+            "workers have trained without contact for too long to average their models, so "
+            f"{format_count(stats.num_discarded, 'update')} of one side do not count"
+        )
+        if not stats.num_own_discarded:
+            return Notice.info(Code.BRANCH_DISCARDED, f"{text}, none of them yours", num_discarded=stats.num_discarded)
+        return Notice.warning(
+            Code.BRANCH_DISCARDED,
+            f"{text}, {stats.num_own_discarded} of them yours",
+            hint=f"Usually there is nothing to do. If `spikemesh status {quote_path(self._folder)}` lists a new pinned "
+            "restore point, it has your side's model. The admin can roll back to it, which discards the other side.",
+            num_discarded=stats.num_discarded,
+        )
 
     def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
         if self._role == "sealer" and stats.role != "sealer":

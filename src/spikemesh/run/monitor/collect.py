@@ -53,7 +53,9 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     own_tally = manifest.tallies.workers.get(node.id)
     waiting_for = dict.fromkeys(node.admission.missing_deltas.values())
     tallies = manifest.tallies.workers.values()
-    shares = [record.share for record in records.unsealed.values() if record.id not in records.waiting]
+    settled = [record for record in records.unsealed.values() if record.id not in records.waiting]
+    shares = [record.share for record in settled]
+    own_shares = [record.share for record in settled if record.body.worker == node.id]
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -70,6 +72,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
         num_waiting=len(records.waiting),
         num_discarded=sum(tally.num_discarded for tally in tallies) + shares.count(0),
+        num_own_discarded=(0 if own_tally is None else own_tally.num_discarded) + own_shares.count(0),
         num_workers=len(records.counts),
         num_peers=node.peers.num_reachable(),
         num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),

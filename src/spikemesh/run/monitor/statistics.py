@@ -233,6 +233,7 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of updates from a partition that do not count until a sealer has averaged them with its own."""
     num_discarded: int = 0
     """The number of updates from a partition that could not be averaged, and do not count."""
+    num_own_discarded: int = 0
     num_workers: int
     num_peers: int
     num_relayed: int = 0

@@ -28,7 +28,7 @@ MAX_IN_FLIGHT_SHARE = 0.01
 """The share of the visible updates that may vanish from the tail without a pin. Any ban or rollback can drop a few."""
 
 MAX_SHRUNK_WEIGHT = 16 * WEIGHT_ONE
-"""The total weight that updates may lose to lower shares without a pin. Averaging two branches takes less."""
+"""The total weight that updates may lose to lower shares without a pin. A brief partition takes less."""
 
 
 class WrongSum(msgspec.Struct, frozen=True):

@@ -218,8 +218,16 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
         format_bytes(entry.num_bytes),
         "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",
         *([loss] if measure else []),
-        "" if entry.state == "merged" else entry.state,
+        _describe_state(entry),
     )
+
+
+def _describe_state(entry: LogEntry) -> str:
+    if entry.state != "merged":
+        return entry.state
+    if entry.share == 0:
+        return "does not count after an outage"
+    return "" if entry.share == 1 else f"counts {entry.share:.0%} after an outage"
 
 
 @admin.command(cls=Subcommand)
