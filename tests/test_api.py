@@ -37,7 +37,7 @@ def run_volunteer(ticket: str, folder: Path, tickets: Any, stop: Any) -> None:
 
 def have_converged(stats: list[Any]) -> bool:
     done = all(s is not None and s.worker is not None and s.worker.state == "done" for s in stats)
-    return done and len({s.digest for s in stats}) == 1
+    return done and len({s.digest for s in stats}) == 1 and not any(s.is_about_to_average for s in stats)
 
 
 def test_three_nodes_train_one_model(tmp_path: Path) -> None:

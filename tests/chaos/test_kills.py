@@ -235,7 +235,8 @@ def restart_and_converge(swarm: Swarm) -> float:
 
 def all_same(statuses: list[NodeStatistics | None]) -> bool:
     """Return whether all digests match. Counts are not checked, because sequence numbers may have gaps."""
-    return None not in statuses and len({(s.set_digest, s.digest) for s in statuses if s}) == 1
+    is_settled = all(s is not None and not s.is_about_to_average for s in statuses)
+    return is_settled and len({(s.set_digest, s.digest) for s in statuses if s}) == 1
 
 
 def test_fault_library_moves_only_the_wall_clock(faults: Path) -> None:

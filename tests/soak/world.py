@@ -231,7 +231,9 @@ class World:
 
         def is_settled() -> bool:
             reports = [node.read_status(held_s) for node in (*members, *followers)]
-            return None not in reports and len({report.set_digest for report in reports}) == 1
+            if any(report is None or report.is_about_to_average for report in reports):
+                return False
+            return len({report.set_digest for report in reports}) == 1
 
         self.wait("all nodes have the same records", is_settled)
 

@@ -144,5 +144,6 @@ def all_equal(statistics: Sequence[NodeStatistics | None], num_others: int = 0) 
     return (
         len(known) == len(statistics)
         and len({(s.set_digest, s.digest) for s in known}) == 1
+        and not any(s.is_about_to_average for s in known)
         and known[0].num_updates == sum(s.num_own_updates for s in known) + num_others
     )

@@ -101,6 +101,8 @@ def wait_until_synced(nodes: Sequence[Volunteer]) -> None:
     def is_synced() -> bool:
         reports = [node.statistics() for node in nodes]
         stored = {read_records(node.folder.path).digest.hex() for node in nodes}
+        if any(report is not None and report.is_about_to_average for report in reports):
+            return False
         return len(stored) == 1 and all(report is not None and report.set_digest in stored for report in reports)
 
     wait_for(is_synced, nodes)

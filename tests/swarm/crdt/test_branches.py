@@ -34,7 +34,7 @@ HALF = FULL_SHARE // 2
 KEYS = [bytes([number]) * 32 for number in range(1, 10)]
 
 
-def make_update(records: RecordSet, key: bytes) -> Record:
+def make_update(records: RecordSet, key: bytes, round_s: float = 60.0) -> Record:
     """Return the next update of a worker that has merged `records`."""
     seq = 1 + max((record.body.seq for record in records if record.body.signer == key), default=0)
     return make_record(
@@ -42,15 +42,16 @@ def make_update(records: RecordSet, key: bytes) -> Record:
         seq,
         weight=WEIGHT_ONE,
         clock=records.next_clock,
+        time_s=int(seq * round_s),
         rollback_id=records.manifest.body.rollback_id,
         version_vector=records.make_version_vector(key),
     )
 
 
-def train(records: RecordSet, keys: Sequence[bytes], num_rounds: int) -> RecordSet:
+def train(records: RecordSet, keys: Sequence[bytes], num_rounds: int, round_s: float = 60.0) -> RecordSet:
     """Let workers who are in contact publish in turn."""
     for key in num_rounds * list(keys):
-        records = records.insert([make_update(records, key)])
+        records = records.insert([make_update(records, key, round_s)])
     return records
 
 
@@ -252,6 +253,11 @@ def test_long_branch_takes_over_from_a_sealed_one_only_if_it_also_outweighs_the_
     assert get_weights(apply(in_time, Seal())) == get_weights(larger)
     too_late = train(in_time, [CY], 1)
     assert get_weights(apply(too_late, Seal())) == get_weights(too_late)
+
+
+def test_many_short_rounds_between_two_polls_of_a_bucket_are_averaged() -> None:
+    records = merge(train(START, [ADA], 50, round_s=0.1), train(START, [CY], 50, round_s=0.1))
+    assert count_shares(records, [ADA, CY]) == {HALF: 100}
 
 
 def test_group_that_was_briefly_split_itself_wins_as_a_whole() -> None:

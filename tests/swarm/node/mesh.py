@@ -159,7 +159,11 @@ class Mesh(Cluster):
         """Like `publish`, but with a worker's version vector, so that updates without contact form a branch."""
         node = self.nodes[number]
         vector = node.ledger.records.make_version_vector(node.id)
-        return await self.publish(number, count, version_vector=vector, **fields)
+        published = []
+        for _ in range(count):
+            time_s = int(ROUND_S * self._last_seqs[number])
+            published += await self.publish(number, version_vector=vector, time_s=time_s, **fields)
+        return published
 
     async def decide(self, action: Action, number: int = 0) -> None:
         """Sign a decision on a node that has the admin key."""

@@ -297,6 +297,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     uses_public_relays: bool = False
 
     @property
+    def is_about_to_average(self) -> bool:
+        """Whether this node is a sealer whose next manifest may change the model, even if no update arrives."""
+        return self.role == "sealer" and self.num_waiting > 0
+
+    @property
     def num_removed(self) -> int:
         """The number of updates that the admin has retracted or rolled back."""
         return self.num_records - self.num_updates

@@ -39,6 +39,12 @@ MAX_AVERAGED_ROUNDS = 16
 In `python -m benchmarks partitions`, the average becomes worse than either side at about this length, early in a run.
 """
 
+MAX_ORDINARY_DELAY_S = 20
+"""A conflict that has lasted no longer than this is always averaged.
+
+With very short rounds, the wait for the next poll of a bucket would otherwise discard updates all the time.
+"""
+
 SHARE_BITS = 4
 """Shares are rounded to this many significant bits, because a node must add a delta again if its share changes."""
 
@@ -77,10 +83,15 @@ def _select_recent(updates: Iterable[Update]) -> list[Update]:
 
 
 class Side(NamedTuple):
-    """The ids of one worker's updates in a conflict, oldest first."""
+    """The ids of one worker's updates in a conflict, oldest first, and the time from the first to the last."""
 
     worker: bytes
     ids: Sequence[bytes]
+    duration_s: int
+
+    @property
+    def is_long(self) -> bool:
+        return len(self.ids) > MAX_AVERAGED_ROUNDS and self.duration_s > MAX_ORDINARY_DELAY_S
 
 
 Conflict = tuple[Side, Side]
@@ -100,7 +111,7 @@ def compute_shares(conflicts: Sequence[Conflict]) -> dict[bytes, int]:
     branches = _measure_branches(conflicts)
     losers = set[bytes]()
     for conflict in conflicts:
-        if any(len(side.ids) > MAX_AVERAGED_ROUNDS for side in conflict):
+        if any(side.is_long for side in conflict):
             loser = min(conflict, key=lambda side: max(branches[record_id] for record_id in side.ids))
             losers.update(loser.ids)
     shares = {record_id: 0 if record_id in losers else FULL_SHARE for record_id in branches}
@@ -111,7 +122,7 @@ def compute_shares(conflicts: Sequence[Conflict]) -> dict[bytes, int]:
         ids = [record_id for record_id in one.ids if record_id not in losers]
         other_ids = [record_id for record_id in other.ids if record_id not in losers]
         if ids and other_ids:
-            remaining.append((Side(one.worker, ids), Side(other.worker, other_ids)))
+            remaining.append((one._replace(ids=ids), other._replace(ids=other_ids)))
     for record_id, branch in _measure_branches(remaining).items():
         share = FULL_SHARE * branch.num_updates // (branch.num_updates + branch.num_rivals)
         step = 1 << max(0, share.bit_length() - SHARE_BITS)
@@ -174,6 +185,7 @@ class _Round(NamedTuple):
 
     id: bytes
     seq: int
+    time_s: int
     vector: VersionVector
 
 
@@ -187,11 +199,11 @@ class _Stretch(NamedTuple):
         """Return how many of the rounds the other worker had not received during `other`. They are the last ones."""
         return len(self.rounds) - bisect_right(self.rounds, other.received_seq, key=lambda round: round.seq)
 
-    def pop_ids(self, count: int) -> list[bytes]:
-        """Remove the last `count` rounds, and return their ids."""
-        ids = [round.id for round in self.rounds[-count:]]
+    def pop_side(self, worker: bytes, count: int) -> Side:
+        """Remove the last `count` rounds, and return them as one side of a conflict."""
+        rounds = self.rounds[-count:]
         del self.rounds[-count:]
-        return ids
+        return Side(worker, [round.id for round in rounds], rounds[-1].time_s - rounds[0].time_s)
 
 
 def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
@@ -213,8 +225,8 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
             num_rounds = one.count_unseen_by(other)
             num_other_rounds = other.count_unseen_by(one)
             if _are_long_enough(num_rounds, num_other_rounds):
-                side = Side(worker, one.pop_ids(num_rounds))
-                other_side = Side(other_worker, other.pop_ids(num_other_rounds))
+                side = one.pop_side(worker, num_rounds)
+                other_side = other.pop_side(other_worker, num_other_rounds)
                 conflicts.append((side, other_side))
     return conflicts
 
@@ -259,8 +271,12 @@ def _group_by_worker(records: Iterable[Record], min_rounds: int) -> dict[bytes, 
     for key in busiest:
         if len(by_worker[key]) >= min_rounds:
             ordered = sorted(by_worker[key], key=lambda record: (record.body.seq, record.id))
-            chains[key] = [_Round(record.id, record.body.seq, VersionVector(record.body)) for record in ordered]
+            chains[key] = [_decode_round(record) for record in ordered]
     return chains
+
+
+def _decode_round(record: Record) -> _Round:
+    return _Round(record.id, record.body.seq, record.body.time_s, VersionVector(record.body))
 
 
 def _find_stretches(chain: Sequence[_Round], other: bytes, min_rounds: int) -> list[_Stretch]:

@@ -132,7 +132,7 @@ class Sealer:
 
         def would_give_up_early() -> bool:
             records = ledger.records
-            if not records.waiting:
+            if not records.waiting or len(records.roster.sealers) == 1:
                 return False
             signer = self._context.identity.id
             with contextlib.suppress(BlobMissing, StoreCorrupt):

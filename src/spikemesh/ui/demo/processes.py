@@ -136,7 +136,7 @@ def have_converged(statistics: list[NodeStatistics | None]) -> bool:
     """Return whether all workers have finished training, received the same updates and computed the same weights."""
     digests = set()
     for node in statistics:
-        if node is None or node.worker is None or node.worker.state != "done":
+        if node is None or node.worker is None or node.worker.state != "done" or node.is_about_to_average:
             return False
         # These are the hash of the node's updates, and the hash of its merged weights.
         digests.add((node.set_digest, node.digest))
