@@ -60,7 +60,7 @@ class VersionVector:
 
     def __init__(self, update: Update) -> None:
         self._seqs: dict[bytes, int] = dict(VECTOR_ENTRY.iter_unpack(update.version_vector or b""))
-        # A full vector may have had no room for a worker. Taking its updates as received leaves all shares as they are.
+        # A full vector may omit a worker. Its updates then count as received, so that they cause no false conflict.
         self._unlisted_seq = MAX_SEQ if len(self._seqs) == MAX_WORKERS else 0
 
     def get_seq(self, key: bytes) -> int:
