@@ -33,15 +33,49 @@ static bool parse_number(const char *text, uint64_t *number) {
     return text[0] >= '0' && text[0] <= '9' && *end == '\0' && errno == 0;
 }
 
+// Prints `prompt` and up to `num_bytes` more. Returns false if there is not enough memory.
+static bool continue_prompt(sm_model *model, const char *prompt, uint64_t num_bytes, uint64_t seed) {
+    const sm_tokenizer *tokenizer = sm_get_tokenizer(model);
+    const uint8_t *text = (const uint8_t *)prompt;
+    size_t size = strlen(prompt);
+    uint16_t *tokens = malloc((size + 1) * sizeof *tokens);  // malloc(0) may return NULL.
+    if (!tokens) return false;
+
+    // The model reads all but the prompt's last bytes, with which its own first token must begin.
+    size_t split = sm_split_prompt(model, text, size);
+    size_t num_tokens = sm_encode(tokenizer, text, split, tokens);
+    sm_step(model, SM_END_OF_TEXT);
+    for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i]);
+    free(tokens);
+    fputs(prompt, stdout);
+
+    sm_sampler sampler = {
+        .temperature = 0.7f, .random_state = seed, .prefix = text + split, .prefix_size = size - split};
+    for (;;) {
+        int num_printed = (int)sampler.prefix_size;
+        int token = sm_sample(model, &sampler);
+        if (token == SM_END_OF_TEXT) return true;
+        uint8_t bytes[SM_MAX_TOKEN_BYTES];
+        int token_size = sm_decode(tokenizer, token, bytes);
+        for (int i = num_printed; i < token_size; i++) {
+            unsigned character_length = 1u + (bytes[i] >= 0xC0) + (bytes[i] >= 0xE0) + (bytes[i] >= 0xF0);
+            if (character_length > num_bytes) return true;  // Do not end within a UTF-8 character.
+            putchar(bytes[i]);
+            num_bytes--;
+        }
+        sm_step(model, token);
+    }
+}
+
 int main(int argc, char **argv) {
     uint64_t num_bytes = 200;
     uint64_t seed = 0;
-    bool is_valid = argc >= 3 && argc <= 5 && argv[2][0] != '\0';
+    bool is_valid = argc >= 3 && argc <= 5;
     if (is_valid && argc > 3) is_valid = parse_number(argv[3], &num_bytes);
     if (is_valid && argc > 4) is_valid = parse_number(argv[4], &seed);
     if (!is_valid) {
         fputs("usage: generate MODEL_FILE PROMPT [NUMBER_OF_BYTES] [SEED]\n", stderr);
-        fputs("The prompt must not be empty, and the numbers must be whole and at least 0.\n", stderr);
+        fputs("The numbers must be whole and at least 0.\n", stderr);
         return 2;
     }
     const char *path = argv[1];
@@ -57,19 +91,14 @@ int main(int argc, char **argv) {
         return 1;
     }
 
-    for (const char *next = prompt; *next; next++) sm_step(model, (uint8_t)*next, false);
-    fputs(prompt, stdout);
-    sm_sampler sampler = {.temperature = 0.7f, .random_state = seed};
-    for (uint64_t num_left = num_bytes; num_left > 0; num_left--) {
-        uint8_t byte = sm_sample(model, &sampler);
-        unsigned character_length = 1u + (byte >= 0xC0) + (byte >= 0xE0) + (byte >= 0xF0);
-        if (character_length > num_left) break;  // Do not end within a UTF-8 character.
-        putchar(byte);
-        sm_step(model, byte, true);
+    bool is_done = continue_prompt(model, prompt, num_bytes, seed);
+    if (is_done) {
+        putchar('\n');
+    } else {
+        fputs("there is not enough memory for this prompt\n", stderr);
     }
-    putchar('\n');
 
     sm_close(model);
     free(file);
-    return 0;
+    return is_done ? 0 : 1;
 }

@@ -1,20 +1,20 @@
 // Inference for spikemesh's spiking language model. spikemesh.h documents the functions.
 //
-// For each byte, with u as the residual stream and LIF as a population of leaky integrate-and-fire neurons:
+// For each token, with u as the residual stream and LIF as a population of leaky integrate-and-fire neurons:
 //
-//     u = embedding of the byte + embeddings of the n-grams, the word and the column that end in it
+//     u = embedding of the token, repeated to fill the stream
 //     each block:
 //         a    = LIF(conv(norm(u)))
 //         x, g = W_in a
 //         h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
 //         u    = u + W_out h
-//     logits = W_logits LIF(conv(norm(u))) + copy head
+//     logits = copy_head(W_logits LIF(conv(norm(fold(u)))))
 //
 // Every matrix multiplies events, which are small integers and mostly zero. An event adds one contiguous row of
 // weights, and the rows of silent neurons are never read. docs/design/model-file.md has the equations and the file.
 //
 // The structs come first, then the layers, and then sm_step, which joins them and is a good place to start reading.
-// Sampling and loading follow. The layers pass their results to each other in `model->scratch`.
+// The tokenizer, sampling and loading follow. The layers pass their results to each other in `model->scratch`.
 //
 // The products use the vector types of GCC and Clang, which work on any processor. The other loops are vectorized at
 // -O3. No sum depends on the vector width, so all processors give the same logits, to the bit, unless the compiler
@@ -22,6 +22,7 @@
 
 #include "spikemesh.h"
 
+#include <float.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
@@ -50,15 +51,8 @@ void SM_FREE(void *memory);
 // The model
 
 enum {
-    NUM_BYTES = 256,     // the vocabulary
-    MAX_NGRAM = 32,      // the length of the longest n-grams that can have embeddings
-    MAX_WORD = 16,       // Only this many letters select a word's embedding.
-    MAX_COLUMN = 127,    // Later positions in a line share this one's embedding.
-    COLUMN_WIDTH = 8,    // the width of that embedding
-    COPY_WINDOW = 4096,  // how far back the copy head searches
+    COPY_WINDOW = 1024,  // how many tokens the copy head looks back
     MASK_BITS = 64,      // how many neurons are searched for events at once
-
-    MAX_TABLES = (MAX_NGRAM - 1) + 2,  // one for each length of n-grams from 2 on, one for words and one for columns
 
     // A head of the fast weights has keys in groups, and stores a row of values for each key.
     NUM_KEY_GROUPS = 8,
@@ -73,6 +67,8 @@ typedef enum { FLOAT32, INT8, INT4 } Format;
 // The fields of ModelConfig that inference needs. lm/model/config.py describes them.
 typedef struct {
     Format format;
+    int vocab_size;
+    int d_embedding;
     int d_model;
     int d_ff;
     int num_layers;
@@ -81,11 +77,6 @@ typedef struct {
     int max_event;
     bool gate;
     bool norm;
-    int ngram_order;
-    bool word_embedding;
-    int ngram_rows;
-    int ngram_dim;
-    bool column_embedding;
     int fast_weight_heads;
     int copy_length;
 } Config;
@@ -102,18 +93,11 @@ typedef struct {
     const float *scales;  // one per output, or NULL for FLOAT32
 } Matrix;
 
-typedef enum { BY_NGRAM, BY_WORD, BY_COLUMN } TableKind;
-
-// Embeddings, of which one row is added to some channels of the residual stream.
+// One row of d_embedding numbers per token.
 typedef struct {
-    TableKind kind;
-    int order;  // the length of the n-grams
-    int num_rows;
-    int width;
-    int first_channel;
     const void *rows;
     const float *scales;  // one per row of 8-bit integers, or NULL for floats
-} Table;
+} Embedding;
 
 // In the following structs, constant pointers point into the file, and all others to allocated memory.
 
@@ -131,8 +115,8 @@ typedef struct {
 
 // LIF(conv(norm(u))), with which a block or the output layer reads the residual stream.
 typedef struct {
-    float *taps;  // [conv_size, d_model]: the convolution's weights, starting with those of the latest step
-    float *past;  // [conv_size, d_model]: a ring of the latest normalized streams
+    float *taps;  // [conv_size, neurons]: the convolution's weights, starting with those of the latest step
+    float *past;  // [conv_size, neurons]: a ring of the latest normalized streams
     Neurons neurons;
 } Input;
 
@@ -151,16 +135,23 @@ typedef struct {
     Matrix w_out;
 } Block;
 
-// A *match* is an earlier place where the text ended in the same bytes as it does now. It votes for the byte that came
-// next there. The *age* of a byte is the number of bytes that have been read after it.
+// Each recent token of the document votes for itself. Its *match length* says how many of the tokens before it equal
+// the latest ones, and its *age* is the number of tokens that have been read after it.
 typedef struct {
     float *length_weights;  // [copy_length + 1]: a vote is the product of this weight and the next
     float *age_weights;     // [COPY_WINDOW]
-    float prior;            // The logits grow by gain * votes / (prior + all votes).
     float gain;
-    uint8_t *match_lengths;  // [COPY_WINDOW], by the age of the byte that a match votes for
-    int longest_ignored;     // Matches up to this length did not count at the latest step.
-    float scale;             // what turned that step's votes into logits
+    float damping;
+
+    int num_recent;          // how many tokens vote
+    uint16_t *recent;        // [COPY_WINDOW], by age
+    uint8_t *match_lengths;  // [COPY_WINDOW], by age
+
+    float *votes;   // [vocab_size]: the total of each token. It is all zeros between steps.
+    int num_voted;  // how many different tokens have got votes at the latest step
+    uint16_t *voted;
+    float *totals;  // their votes
+    float *boosts;  // what has been added to their logits
 } CopyHead;
 
 // The neurons of one population that have just fired, in the order of the next matrix's rows.
@@ -170,13 +161,14 @@ typedef struct {
     int16_t *sizes;
 } Events;
 
-// What the model has read.
+// Which bytes may come next in valid UTF-8 (RFC 3629, section 4). Four lead bytes restrict the byte after them.
+typedef enum { COMPLETE, LACKS_1, LACKS_2, LACKS_3, AFTER_E0, AFTER_ED, AFTER_F0, AFTER_F4, INVALID } Utf8State;
+
+// A token that sm_sample may choose.
 typedef struct {
-    uint8_t bytes[COPY_WINDOW + 1];  // by age, so the latest comes first
-    int length;                      // how many of them exist
-    int num_generated;               // how many of the latest bytes the model has produced
-    int num_missing;                 // the bytes that the latest UTF-8 character still lacks
-} Text;
+    float logit;
+    int token;
+} Candidate;
 
 // Vectors that live for part of a step.
 typedef struct {
@@ -185,6 +177,7 @@ typedef struct {
     float *outputs;     // the product of W_memory or W_out
     uint8_t *shuffled;  // the events of a population in the order of the rows, and then MASK_BITS zeros
     Events events;      // those that are not 0
+    Candidate *candidates;
 } Scratch;
 
 // The header of an allocation. They form a list for sm_reset and sm_close. The union aligns what follows it.
@@ -198,17 +191,17 @@ typedef union Allocation {
 
 struct sm_model {
     Config config;
-    Table byte_table;
-    Table tables[MAX_TABLES];
-    int num_tables;
+    sm_tokenizer tokenizer;
+    uint8_t *valid_states;  // Bit s of a token's entry says whether it may be sampled in the Utf8State s.
+    Embedding embedding;
     Block *blocks;
     Input last_input;
     Matrix w_logits;
     CopyHead copy_head;
 
-    Text text;
+    Utf8State utf8_state;
     Scratch scratch;
-    float logits[NUM_BYTES];
+    float *logits;
     sm_statistics statistics;
     Allocation *allocations;
 };
@@ -242,6 +235,21 @@ static inline float exponential(float x) {
     float power;
     memcpy(&power, &bits, sizeof power);
     return series * power;
+}
+
+// Returns the natural logarithm of a finite x >= 1. It replaces logf for the same reasons. It splits x into 2^n * m for
+// an m near 1, and sums the series log(m) = 2 * (z + z^3 / 3 + ...) for z = (m - 1) / (m + 1).
+static inline float logarithm(float x) {
+    uint32_t bits;
+    memcpy(&bits, &x, sizeof bits);
+    uint32_t n = (bits - 0x3F3504F3u) >> 23;  // These are the bits of sqrt(1/2), the smallest m.
+    bits -= n << 23;
+    float m;
+    memcpy(&m, &bits, sizeof m);
+    float z = (m - 1.0f) / (m + 1.0f);
+    float square = z * z;
+    float series = z * (2.0f + square * (2.0f / 3 + square * (2.0f / 5 + square * (2.0f / 7))));
+    return (float)(int32_t)n * 0.693147181f + series;
 }
 
 static inline float sigmoid(float x) { return 1.0f / (1.0f + exponential(-x)); }
@@ -330,7 +338,7 @@ static void fire(sm_model *model, Neurons *neurons) {
 
 // Lists the events of LIF(conv(norm(scratch.stream))) in scratch.events.
 static void read_stream(sm_model *model, Input *input) {
-    int width = model->config.d_model;
+    int width = input->neurons.size;
     int num_taps = model->config.conv_size;
     int newest = (int)(model->statistics.num_steps % (uint64_t)num_taps);
     float *normalized = input->past + newest * width;
@@ -366,7 +374,7 @@ typedef int16_t Shorts __attribute__((vector_size(VECTOR_BYTES)));
 typedef uint16_t UnsignedShorts __attribute__((vector_size(VECTOR_BYTES)));
 
 enum {
-    STRIP_BYTES = 64,  // The last strip of a row may reach beyond it, and that part of its sums is not used.
+    STRIP_BYTES = 64,
     STRIP_VECTORS = STRIP_BYTES / VECTOR_BYTES,
     MAX_BATCH_ROWS = 12,    // Reading more rows side by side is slower.
     MAX_BATCH_TOTAL = 255,  // If a batch's events add up to no more, its sums of 8-bit weights fit 16 bits.
@@ -398,35 +406,38 @@ static void take_batch(const Matrix *matrix, const Events *events, int first, in
     batch->sizes = events->sizes + first;
 }
 
-// Adds one strip of a batch to the outputs of its group. It starts at byte `start`, and has `num_bytes` within the row.
-static void add_float_strip(const Batch *batch, int start, int num_bytes, float *outputs) {
+// Adds the bytes from `start` to `end` of a batch's rows to the outputs of its group. It always reads the STRIP_BYTES
+// before `end`, even if they begin before the row, and does not use the surplus sums.
+static void add_float_strip(const Batch *batch, int start, int end, float *outputs) {
+    int first = end - STRIP_BYTES;
     Floats sums[STRIP_VECTORS] = {0};
     for (int k = 0; k < batch->count; k++) {
-        __builtin_prefetch(batch->later_rows[k] + start + num_bytes - 1, 0, 2);
+        __builtin_prefetch(batch->later_rows[k] + end - 1, 0, 2);
         for (int v = 0; v < STRIP_VECTORS; v++) {
             Floats weights;
-            memcpy(&weights, batch->rows[k] + start + v * VECTOR_BYTES, sizeof weights);
+            memcpy(&weights, batch->rows[k] + first + v * VECTOR_BYTES, sizeof weights);
             sums[v] += (float)batch->sizes[k] * weights;
         }
     }
     float strip[STRIP_BYTES / 4];
     memcpy(strip, sums, sizeof strip);
-    for (int i = 0; i < num_bytes / 4; i++) outputs[start / 4 + i] += strip[i];
+    for (int i = start / 4; i < end / 4; i++) outputs[i] += strip[i - first / 4];
 }
 
 // The same for integer weights of `width` bits, which start at bit `offset` of each byte.
 //
 // It reads the bytes in pairs, as 16-bit numbers. Shifting such a number left and then right extracts a weight with its
 // sign, and unlike widening, that is fast in every instruction set.
-__attribute__((always_inline)) static inline void add_integer_strip(const Batch *batch, int start, int num_bytes,
-                                                                    int offset, int width, float *outputs) {
+__attribute__((always_inline)) static inline void add_integer_strip(const Batch *batch, int start, int end, int offset,
+                                                                    int width, float *outputs) {
+    int first = end - STRIP_BYTES;
     Shorts even_sums[STRIP_VECTORS] = {0};
     Shorts odd_sums[STRIP_VECTORS] = {0};
     for (int k = 0; k < batch->count; k++) {
-        if (offset == 0) __builtin_prefetch(batch->later_rows[k] + start + num_bytes - 1, 0, 2);
+        if (offset == 0) __builtin_prefetch(batch->later_rows[k] + end - 1, 0, 2);
         for (int v = 0; v < STRIP_VECTORS; v++) {
             UnsignedShorts pairs;
-            memcpy(&pairs, batch->rows[k] + start + v * VECTOR_BYTES, sizeof pairs);
+            memcpy(&pairs, batch->rows[k] + first + v * VECTOR_BYTES, sizeof pairs);
             Shorts even = (Shorts)(pairs << (16 - width - offset)) >> (16 - width);
             Shorts odd = (Shorts)(pairs << (8 - width - offset)) >> (16 - width);
             even_sums[v] += batch->sizes[k] * even;
@@ -443,24 +454,24 @@ __attribute__((always_inline)) static inline void add_integer_strip(const Batch 
         strip[2 * i] = even[i];
         strip[2 * i + 1] = odd[i];
     }
-    for (int i = 0; i < num_bytes; i++) outputs[start + i] += (float)strip[i];
+    for (int i = start; i < end; i++) outputs[i] += (float)strip[i - first];
 }
 
 // Adds each row of a batch, times its event, to the outputs of its group.
 static void add_batch(const Matrix *matrix, const Batch *batch, float *outputs) {
     int row_bytes = matrix->row_bytes;
     for (int start = 0; start < row_bytes; start += STRIP_BYTES) {
-        int num_bytes = min_int(STRIP_BYTES, row_bytes - start);
+        int end = min_int(start + STRIP_BYTES, row_bytes);
         if (matrix->format == FLOAT32) {
-            add_float_strip(batch, start, num_bytes, outputs);
+            add_float_strip(batch, start, end, outputs);
         } else if (matrix->format == INT8) {
-            add_integer_strip(batch, start, num_bytes, 0, 8, outputs);
+            add_integer_strip(batch, start, end, 0, 8, outputs);
         } else {
             // The low 4 bits of the bytes hold the first half of the row, and the high 4 bits the rest. If the row's
             // length is odd, the last byte's high bits are unused.
-            int num_high = min_int(num_bytes, matrix->fan_out - row_bytes - start);
-            add_integer_strip(batch, start, num_bytes, 0, 4, outputs);
-            add_integer_strip(batch, start, num_high, 4, 4, outputs + row_bytes);
+            int end_high = min_int(end, matrix->fan_out - row_bytes);
+            add_integer_strip(batch, start, end, 0, 4, outputs);
+            add_integer_strip(batch, start, end_high, 4, 4, outputs + row_bytes);
         }
     }
 }
@@ -485,63 +496,33 @@ static void multiply(sm_model *model, const Matrix *matrix, float *y) {
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// Embeddings. kernels/spiking/ngrams.py selects the same rows for training.
+// The embedding and the output layer may be narrower than the residual stream.
 
-// Returns the byte that was read `age` steps before the latest, or -1 before the start of the text.
-static int get_byte(const Text *text, int age) { return age < text->length ? text->bytes[age] : -1; }
-
-// Returns a letter in lowercase, another part of a word as it is, and 0 for anything else.
-static int to_word_character(int byte) {
-    int lowercase = byte | 32;
-    if (lowercase >= 'a' && lowercase <= 'z') return lowercase;
-    bool is_digit = byte >= '0' && byte <= '9';
-    return is_digit || byte == '_' || byte == '\'' || byte >= 128 ? byte : 0;
-}
-
-static uint64_t mix(uint64_t hash, int item) { return (hash * 1000003 + (uint64_t)item) & 0x7FFFFFFF; }
-
-// Returns the row that the end of the text selects. Words and n-grams are hashed, starting with their latest byte.
-static int find_row(const Table *table, const Text *text) {
-    if (table->kind == BY_COLUMN) {  // As in training, a line whose start is unknown counts as a long one.
-        int column = 0;
-        while (column < MAX_COLUMN && get_byte(text, column) != '\n') column++;
-        return column;
-    }
-    uint64_t hash = 0;
-    if (table->kind == BY_WORD) {
-        for (int age = 0; age < MAX_WORD; age++) {
-            int character = to_word_character(get_byte(text, age));
-            if (character == 0) break;
-            hash = mix(hash, character);
-        }
+// Starts the residual stream with copies of a token's embedding.
+static void embed(sm_model *model, int token) {
+    const Embedding *embedding = &model->embedding;
+    float *restrict stream = model->scratch.stream;
+    int width = model->config.d_embedding;
+    size_t start = (size_t)token * (size_t)width;
+    if (embedding->scales) {
+        const int8_t *values = (const int8_t *)embedding->rows + start;
+        float scale = embedding->scales[token];
+        for (int i = 0; i < width; i++) stream[i] = scale * (float)values[i];
     } else {
-        for (int age = 0; age < table->order; age++) hash = mix(hash, get_byte(text, age) + 1);
+        memcpy(stream, (const float *)embedding->rows + start, (size_t)width * sizeof(float));
     }
-    return (int)((hash * 2654435761u >> 7) % (uint64_t)table->num_rows);
-}
-
-static void add_row(const Table *table, int row, float *stream) {
-    float *restrict channels = stream + table->first_channel;
-    int width = table->width;
-    size_t start = (size_t)row * (size_t)width;
-    if (table->scales) {
-        const int8_t *values = (const int8_t *)table->rows + start;
-        float scale = table->scales[row];
-        for (int i = 0; i < width; i++) channels[i] += scale * (float)values[i];
-    } else {
-        const float *values = (const float *)table->rows + start;
-        for (int i = 0; i < width; i++) channels[i] += values[i];
+    for (int first = width; first < model->config.d_model; first += width) {
+        memcpy(stream + first, stream, (size_t)width * sizeof(float));
     }
 }
 
-// Starts the residual stream.
-static void embed(sm_model *model) {
+// Adds all later parts of the residual stream to its first d_embedding channels, which the output layer reads.
+static void fold(sm_model *model) {
     float *stream = model->scratch.stream;
-    memset(stream, 0, (size_t)model->config.d_model * sizeof(float));
-    for (int i = 0; i < model->num_tables; i++) {
-        add_row(&model->tables[i], find_row(&model->tables[i], &model->text), stream);
+    int width = model->config.d_embedding;
+    for (int first = width; first < model->config.d_model; first += width) {
+        for (int i = 0; i < width; i++) stream[i] += stream[first + i];
     }
-    add_row(&model->byte_table, model->text.bytes[0], stream);
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
@@ -592,45 +573,64 @@ static void step_fast_weights(FastWeights *head, const float *inputs, bool has_w
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// The copy head raises the logits of the bytes that followed matches. lm/layers/copy_head.py has the equations.
+// The copy head raises the logits of the document's recent tokens. lm/layers/copy_head.py has the equations.
+
+#define MAX_COPY_EXPONENT 30.0f  // Limiting both exponentials to this keeps their product finite.
+#define MIN_VOTE 1e-20f          // No vote is smaller, so a total of 0 means that a token has not been listed yet.
 
 static float get_vote(const CopyHead *head, int age) {
-    return head->length_weights[head->match_lengths[age]] * head->age_weights[age];
+    return head->length_weights[head->match_lengths[age]] * head->age_weights[age] + MIN_VOTE;
 }
 
-static void step_copy_head(sm_model *model) {
-    CopyHead *head = &model->copy_head;
-    const uint8_t *bytes = model->text.bytes;
-    uint8_t *lengths = head->match_lengths;
-    int num_ages = model->text.length - 1;
-    uint8_t longest_to_extend = (uint8_t)(model->config.copy_length - 1);  // Lengths stop growing at copy_length.
-    uint8_t latest = bytes[0];
-    // A match grows by one if it voted for the latest byte, and otherwise ends. It then votes for the byte after that
-    // one, which by now has the same age, so it keeps its place in the array.
-    for (int age = 0; age < num_ages; age++) {
+static void remember_token(CopyHead *head, uint16_t token, int max_length) {
+    if (token == SM_END_OF_TEXT) {
+        head->num_recent = 0;
+        return;
+    }
+    // A match grows by one if it voted for the new token, and otherwise ends. The token after it then votes, which by
+    // now has the same age, so the match keeps its place in the array.
+    uint16_t *restrict recent = head->recent;
+    uint8_t *restrict lengths = head->match_lengths;
+    int num_recent = head->num_recent;
+    uint8_t longest_to_extend = (uint8_t)(max_length - 1);
+    for (int age = 0; age < num_recent; age++) {
         uint8_t kept = lengths[age] < longest_to_extend ? lengths[age] : longest_to_extend;
-        lengths[age] = bytes[age + 1] == latest ? (uint8_t)(kept + 1) : 0;
+        lengths[age] = recent[age] == token ? (uint8_t)(kept + 1) : 0;
     }
+    if (num_recent < COPY_WINDOW) {
+        lengths[num_recent] = 0;  // Nothing precedes the document's first token.
+        head->num_recent++;
+    }
+    memmove(recent + 1, recent, (size_t)(head->num_recent - 1) * sizeof *recent);
+    recent[0] = token;
+}
 
-    // Only matches that are longer than the longest one in the model's own output count. The model then neither repeats
-    // itself, nor copies a passage twice: its first copy would match just as well as the original.
-    int num_generated = min_int(model->text.num_generated, num_ages);
-    uint8_t longest_ignored = 0;
-    for (int age = 0; age < num_generated; age++) {
-        longest_ignored = lengths[age] > longest_ignored ? lengths[age] : longest_ignored;
+static void raise_logits(CopyHead *head, float *logits) {
+    // Add up the votes, and list each token when it gets its first one. A branch for that could not be predicted.
+    int num_voted = 0;
+    for (int age = 0; age < head->num_recent; age++) {
+        uint16_t token = head->recent[age];
+        head->voted[num_voted] = token;
+        num_voted += head->votes[token] == 0;
+        head->votes[token] += get_vote(head, age);
     }
+    head->num_voted = num_voted;
 
-    float votes[NUM_BYTES] = {0};
-    float total = 0;
-    for (int age = 0; age < num_ages; age++) {
-        if (lengths[age] <= longest_ignored) continue;
-        float vote = get_vote(head, age);
-        votes[bytes[age]] += vote;
-        total += vote;
+    // The listed tokens are gathered, so that the expensive loop can be vectorized.
+    float *restrict totals = head->totals;
+    float *restrict boosts = head->boosts;
+    for (int i = 0; i < num_voted; i++) {
+        totals[i] = head->votes[head->voted[i]];
+        boosts[i] = logits[head->voted[i]];
+        head->votes[head->voted[i]] = 0;
     }
-    head->longest_ignored = longest_ignored;
-    head->scale = head->gain / (head->prior + total);
-    for (int byte = 0; byte < NUM_BYTES; byte++) model->logits[byte] += head->scale * votes[byte];
+    float gain = head->gain;
+    float damping = head->damping;
+    for (int i = 0; i < num_voted; i++) {
+        float exponent = clamp(-damping * boosts[i], -MAX_COPY_EXPONENT, MAX_COPY_EXPONENT);
+        boosts[i] = gain * logarithm(1.0f + totals[i] * exponential(exponent));
+    }
+    for (int i = 0; i < num_voted; i++) logits[head->voted[i]] += boosts[i];
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
@@ -672,56 +672,232 @@ static void step_block(sm_model *model, Block *block) {
     for (int i = 0; i < width; i++) stream[i] += outputs[i];
 }
 
-// Returns whether `byte` keeps the text valid UTF-8 (RFC 3629, section 4).
-static bool may_follow(const Text *text, int byte) {
-    if (text->num_missing == 0) return byte < 0x80 || (byte >= 0xC2 && byte <= 0xF4);
-    switch (text->bytes[0]) {
-        case 0xE0: return byte >= 0xA0 && byte <= 0xBF;
-        case 0xED: return byte >= 0x80 && byte <= 0x9F;
-        case 0xF0: return byte >= 0x90 && byte <= 0xBF;
-        case 0xF4: return byte >= 0x80 && byte <= 0x8F;
-        default: return byte >= 0x80 && byte <= 0xBF;
+// Returns the state after one more byte.
+static Utf8State read_utf8(Utf8State state, int byte) {
+    if (state == COMPLETE) {
+        if (byte < 0x80) return COMPLETE;
+        if (byte < 0xC2 || byte > 0xF4) return INVALID;
+        switch (byte) {
+            case 0xE0: return AFTER_E0;
+            case 0xED: return AFTER_ED;
+            case 0xF0: return AFTER_F0;
+            case 0xF4: return AFTER_F4;
+            default: return byte < 0xE0 ? LACKS_1 : byte < 0xF0 ? LACKS_2 : LACKS_3;
+        }
+    }
+    if (byte < 0x80 || byte > 0xBF) return INVALID;
+    switch (state) {
+        case LACKS_1: return COMPLETE;
+        case LACKS_2: return LACKS_1;
+        case LACKS_3: return LACKS_2;
+        case AFTER_E0: return byte >= 0xA0 ? LACKS_1 : INVALID;
+        case AFTER_ED: return byte <= 0x9F ? LACKS_1 : INVALID;
+        case AFTER_F0: return byte >= 0x90 ? LACKS_2 : INVALID;
+        case AFTER_F4: return byte <= 0x8F ? LACKS_2 : INVALID;
+        default: return INVALID;
     }
 }
 
-// Adds a byte to the text. A prompt need not be valid UTF-8.
-static void append(Text *text, uint8_t byte, bool is_generated) {
-    if (text->num_missing > 0 && may_follow(text, byte)) {
-        text->num_missing--;
-    } else {  // The first byte of a character says how many more follow.
-        text->num_missing = byte > 0xF4 ? 0 : (byte >= 0xC2) + (byte >= 0xE0) + (byte >= 0xF0);
+// Follows the UTF-8 of the text, for sampling. A prompt need not be valid, so a wrong byte starts a new character.
+static void track_utf8(sm_model *model, int token) {
+    uint8_t bytes[SM_MAX_TOKEN_BYTES];
+    int size = sm_decode(&model->tokenizer, token, bytes);
+    Utf8State state = size == 0 ? COMPLETE : model->utf8_state;
+    for (int i = 0; i < size; i++) {
+        state = read_utf8(state, bytes[i]);
+        if (state == INVALID) state = read_utf8(COMPLETE, bytes[i]);
+        if (state == INVALID) state = COMPLETE;
     }
-    int num_kept = min_int(text->length, COPY_WINDOW);
-    memmove(text->bytes + 1, text->bytes, (size_t)num_kept);
-    text->bytes[0] = byte;
-    text->length = num_kept + 1;
-    text->num_generated = is_generated ? min_int(text->num_generated + 1, COPY_WINDOW) : 0;
+    model->utf8_state = state;
 }
 
-SM_API const float *sm_step(sm_model *model, uint8_t byte, bool is_generated) {
-    append(&model->text, byte, is_generated);
-    embed(model);
+static bool is_token(const sm_model *model, int token) { return token >= 0 && token < model->config.vocab_size; }
+
+SM_API const float *sm_step(sm_model *model, int token) {
+    if (!is_token(model, token)) return NULL;
+    track_utf8(model, token);
+    embed(model, token);
     for (int i = 0; i < model->config.num_layers; i++) step_block(model, &model->blocks[i]);
+    fold(model);
     read_stream(model, &model->last_input);
     multiply(model, &model->w_logits, model->logits);
-    if (model->config.copy_length > 0) step_copy_head(model);
+    if (model->config.copy_length > 0) {
+        remember_token(&model->copy_head, (uint16_t)token, model->config.copy_length);
+        raise_logits(&model->copy_head, model->logits);
+    }
     model->statistics.num_steps++;
     return model->logits;
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// Scoring and sampling
+// The tokenizer: byte-level byte-pair encoding. docs/design/tokenizer.md specifies it.
 
-SM_API float sm_loss(const sm_model *model, uint8_t byte) {
-    const float *logits = model->logits;
-    float highest = logits[0];
-    for (int i = 1; i < NUM_BYTES; i++) highest = logits[i] > highest ? logits[i] : highest;
-    float total = 0;
-    for (int i = 0; i < NUM_BYTES; i++) total += expf(logits[i] - highest);
-    return logf(total) + (highest - logits[byte]);
+enum {
+    FIRST_MERGED_TOKEN = SM_END_OF_TEXT + 1,
+    NO_TOKEN = 1 << 16,  // larger than any token
+    MAX_WORD_CHARACTERS = 32,
+};
+
+typedef enum { SPACE, DIGIT, LETTER, SYMBOL } ByteClass;
+
+static ByteClass classify(int byte) {
+    if (byte <= ' ' || byte == 0x7F) return SPACE;
+    if (byte >= '0' && byte <= '9') return DIGIT;
+    bool is_ascii_letter = (byte >= 'A' && byte <= 'Z') || (byte >= 'a' && byte <= 'z');
+    return is_ascii_letter || byte >= 0x80 ? LETTER : SYMBOL;
 }
 
-// Returns a number in (0, 1], with SplitMix64 (Steele, Lea & Flood 2014). A 0 would pick a byte however unlikely it is.
+// A word is a run of characters of one class. A blank may precede it, and so may a symbol if it consists of letters.
+SM_API int sm_measure_word(const uint8_t *text, size_t size) {
+    if (size < 2) return (int)size;
+    ByteClass second = classify(text[1]);
+    bool has_prefix = text[0] == ' ' ? second != SPACE : classify(text[0]) == SYMBOL && second == LETTER;
+    int max_end = size < SM_MAX_WORD_BYTES ? (int)size : SM_MAX_WORD_BYTES;
+    int end = has_prefix;
+    ByteClass word_class = classify(text[end]);
+    for (int num_characters = 0; end < max_end && classify(text[end]) == word_class; end++) {
+        num_characters += (text[end] & 0xC0) != 0x80;  // Such a byte only continues a UTF-8 character.
+        if (num_characters > MAX_WORD_CHARACTERS) break;
+    }
+    return end;
+}
+
+// Returns the token that joins two tokens, or NO_TOKEN, by a binary search.
+static int find_merge(const sm_tokenizer *tokenizer, uint32_t left, uint32_t right) {
+    if (tokenizer->num_merges == 0) return NO_TOKEN;
+    uint32_t pair = left << 16 | right;
+    const uint32_t *order = tokenizer->order;
+    for (int count = tokenizer->num_merges; count > 1; count -= count / 2) {
+        if (tokenizer->merges[order[count / 2]] <= pair) order += count / 2;
+    }
+    return tokenizer->merges[*order] == pair ? FIRST_MERGED_TOKEN + (int)*order : NO_TOKEN;
+}
+
+// Starts from single bytes, and applies the earliest merge that fits until none does. Returns the number of tokens.
+static int encode_word(const sm_tokenizer *tokenizer, const uint8_t *word, int size, uint16_t *tokens) {
+    int merged[SM_MAX_WORD_BYTES];  // what each token and the next one would become
+    for (int i = 0; i < size; i++) {
+        tokens[i] = word[i];
+        merged[i] = i + 1 < size ? find_merge(tokenizer, word[i], word[i + 1]) : NO_TOKEN;
+    }
+    int count = size;
+    while (count > 1) {
+        int best = 0;
+        for (int i = 1; i < count; i++) best = merged[i] < merged[best] ? i : best;
+        if (merged[best] == NO_TOKEN) break;
+        tokens[best] = (uint16_t)merged[best];
+        count--;
+        for (int i = best + 1; i < count; i++) {
+            tokens[i] = tokens[i + 1];
+            merged[i] = merged[i + 1];
+        }
+        if (best > 0) merged[best - 1] = find_merge(tokenizer, tokens[best - 1], tokens[best]);
+        merged[best] = best + 1 < count ? find_merge(tokenizer, tokens[best], tokens[best + 1]) : NO_TOKEN;
+    }
+    return count;
+}
+
+SM_API size_t sm_encode(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens) {
+    size_t num_tokens = 0;
+    size_t start = 0;
+    while (start < size) {
+        int word_size = sm_measure_word(text + start, size - start);
+        num_tokens += (size_t)encode_word(tokenizer, text + start, word_size, tokens + num_tokens);
+        start += (size_t)word_size;
+    }
+    return num_tokens;
+}
+
+SM_API int sm_decode(const sm_tokenizer *tokenizer, int token, uint8_t *bytes) {
+    if (token < 0 || token == SM_END_OF_TEXT || token >= FIRST_MERGED_TOKEN + tokenizer->num_merges) return 0;
+    if (token < SM_END_OF_TEXT) {
+        bytes[0] = (uint8_t)token;
+        return 1;
+    }
+    uint32_t pair = tokenizer->merges[token - FIRST_MERGED_TOKEN];
+    int left_size = sm_decode(tokenizer, (int)(pair >> 16), bytes);
+    return left_size + sm_decode(tokenizer, (int)(pair & 0xFFFF), bytes + left_size);
+}
+
+SM_API const sm_tokenizer *sm_get_tokenizer(const sm_model *model) { return &model->tokenizer; }
+
+// ---------------------------------------------------------------------------------------------------------------------
+// Scoring and sampling
+
+// Returns the logarithm of the sum of the exponentials of all logits. Subtracting it makes them log probabilities.
+static float sum_logits(const sm_model *model) {
+    const float *logits = model->logits;
+    int size = model->config.vocab_size;
+    float highest = logits[0];
+    for (int i = 1; i < size; i++) highest = logits[i] > highest ? logits[i] : highest;
+    enum { NUM_SUMS = 32 };  // See `normalize`.
+    float sums[NUM_SUMS] = {0};
+    int i = 0;
+    for (; i + NUM_SUMS <= size; i += NUM_SUMS) {
+        for (int k = 0; k < NUM_SUMS; k++) sums[k] += exponential(logits[i + k] - highest);
+    }
+    float total = 0;
+    for (; i < size; i++) total += exponential(logits[i] - highest);
+    for (int k = 0; k < NUM_SUMS; k++) total += sums[k];
+    return highest + logf(total);
+}
+
+SM_API float sm_loss(const sm_model *model, int token) {
+    return is_token(model, token) ? sum_logits(model) - model->logits[token] : INFINITY;
+}
+
+// Returns whether a token may be sampled next, if it must begin with `prefix`.
+static bool is_candidate(const sm_model *model, int token, const uint8_t *prefix, size_t prefix_size) {
+    bool is_valid = model->valid_states[token] >> model->utf8_state & 1;
+    if (prefix_size == 0) return is_valid;
+    uint8_t bytes[SM_MAX_TOKEN_BYTES];
+    size_t size = (size_t)sm_decode(&model->tokenizer, token, bytes);
+    bool has_prefix = size >= prefix_size && memcmp(bytes, prefix, prefix_size) == 0;
+    return has_prefix && (is_valid || size == prefix_size);  // A prompt need not be valid UTF-8.
+}
+
+// Lists the tokens that may be sampled next in scratch.candidates, and returns their number.
+static int list_candidates(sm_model *model, const uint8_t *prefix, size_t prefix_size) {
+    int count = 0;
+    for (int token = 0; token < model->config.vocab_size; token++) {
+        if (!is_candidate(model, token, prefix, prefix_size)) continue;
+        float logit = clamp(model->logits[token], -FLT_MAX, FLT_MAX);
+        model->scratch.candidates[count++] = (Candidate){.logit = logit, .token = token};
+    }
+    return count;
+}
+
+// Returns the likeliest of at least one candidate. In a tie, the first wins.
+static Candidate find_best(const Candidate *candidates, int count) {
+    Candidate best = candidates[0];
+    for (int i = 1; i < count; i++) {
+        if (candidates[i].logit > best.logit) best = candidates[i];
+    }
+    return best;
+}
+
+// Returns a candidate's probability, as a multiple of that of the best one.
+static float weigh(Candidate candidate, Candidate best, float temperature) {
+    return exponential((candidate.logit - best.logit) / temperature);
+}
+
+static float sum_weights(const Candidate *candidates, int count, Candidate best, float temperature) {
+    float total = 0;
+    for (int i = 0; i < count; i++) total += weigh(candidates[i], best, temperature);
+    return total;
+}
+
+// Returns how many of the first candidates it takes for their weights to reach `target`. It is from 1 to `count`.
+static int count_until(const Candidate *candidates, int count, Candidate best, float temperature, float target) {
+    float total = 0;
+    for (int i = 0; i < count - 1; i++) {
+        total += weigh(candidates[i], best, temperature);
+        if (total >= target) return i + 1;
+    }
+    return count;
+}
+
+// Returns a number in (0, 1], with SplitMix64 (Steele, Lea & Flood 2014). A 0 could pick a very unlikely token.
 static float draw_uniform(uint64_t *state) {
     *state += 0x9E3779B97F4A7C15u;
     uint64_t bits = *state;
@@ -731,52 +907,102 @@ static float draw_uniform(uint64_t *state) {
     return (float)((bits >> 40) + 1) / (1 << 24);
 }
 
-// Sorts bytes by falling logit, with an insertion sort. In a tie, they keep their order.
-static void sort_by_logit(uint8_t *bytes, int count, const float *logits) {
-    for (int i = 1; i < count; i++) {
-        uint8_t byte = bytes[i];
-        int place = i;
-        for (; place > 0 && logits[bytes[place - 1]] < logits[byte]; place--) bytes[place] = bytes[place - 1];
-        bytes[place] = byte;
+// Sorts candidates by falling logit, and in a tie by rising token. Unlike qsort, this Shell sort never allocates
+// memory.
+static void sort_by_logit(Candidate *candidates, int count) {
+    for (int gap = count / 3 + 1;; gap = gap / 3 + 1) {
+        for (int i = gap; i < count; i++) {
+            Candidate moved = candidates[i];
+            int place = i;
+            for (; place >= gap; place -= gap) {
+                Candidate other = candidates[place - gap];
+                if (other.logit == moved.logit ? other.token < moved.token : other.logit > moved.logit) break;
+                candidates[place] = other;
+            }
+            candidates[place] = moved;
+        }
+        if (gap == 1) return;
     }
 }
 
-SM_API uint8_t sm_sample(const sm_model *model, sm_sampler *sampler) {
-    const float *logits = model->logits;
-    uint8_t candidates[NUM_BYTES] = {0};
-    int count = 0;
-    for (int byte = 0; byte < NUM_BYTES; byte++) {
-        if (may_follow(&model->text, byte)) candidates[count++] = (uint8_t)byte;
-    }
-    uint8_t best = candidates[0];
-    for (int i = 1; i < count; i++) best = logits[candidates[i]] > logits[best] ? candidates[i] : best;
-    if (!(sampler->temperature > 0)) return best;
+SM_API int sm_sample(sm_model *model, sm_sampler *sampler) {
+    Candidate *candidates = model->scratch.candidates;
+    int count = list_candidates(model, sampler->prefix, sampler->prefix_size);
+    sampler->prefix_size = 0;
+    if (count == 0) return SM_END_OF_TEXT;
+    Candidate best = find_best(candidates, count);
+    float temperature = sampler->temperature;
+    if (!(temperature > 0)) return best.token;
 
-    float top_p = sampler->top_p > 0 ? sampler->top_p : 1;
-    if (sampler->top_k > 0 || top_p < 1) sort_by_logit(candidates, count, logits);
+    bool has_top_p = sampler->top_p > 0 && sampler->top_p < 1;
+    if (sampler->top_k > 0 || has_top_p) sort_by_logit(candidates, count);
     if (sampler->top_k > 0) count = min_int(count, sampler->top_k);
-    float cumulative[NUM_BYTES] = {0};  // unnormalized probabilities, each added to those before it
-    for (int i = 0; i < count; i++) {
-        cumulative[i] = exponential((logits[candidates[i]] - logits[best]) / sampler->temperature);
+    if (has_top_p) {
+        float nucleus_weight = sampler->top_p * sum_weights(candidates, count, best, temperature);
+        count = count_until(candidates, count, best, temperature, nucleus_weight);
     }
-    for (int i = 1; i < count; i++) cumulative[i] += cumulative[i - 1];
-    int last = 0;  // the last candidate within top_p
-    while (last < count - 1 && cumulative[last] < top_p * cumulative[count - 1]) last++;
+    float target = draw_uniform(&sampler->random_state) * sum_weights(candidates, count, best, temperature);
+    return candidates[count_until(candidates, count, best, temperature, target) - 1].token;
+}
 
-    float target = draw_uniform(&sampler->random_state) * cumulative[last];
-    int chosen = 0;
-    while (chosen < last && cumulative[chosen] < target) chosen++;
-    return candidates[chosen];
+// ---------------------------------------------------------------------------------------------------------------------
+// Prompts that end within a token
+
+enum { SPLIT_CONTEXT_BYTES = 64 };  // Only this many of a prompt's last bytes decide where it is split.
+
+// Returns whether any token begins with the `size` bytes at `prefix`.
+static bool begins_token(const sm_model *model, const uint8_t *prefix, size_t size) {
+    uint8_t bytes[SM_MAX_TOKEN_BYTES];
+    for (int token = 0; token < model->config.vocab_size; token++) {
+        size_t token_size = (size_t)sm_decode(&model->tokenizer, token, bytes);
+        if (token_size >= size && memcmp(bytes, prefix, size) == 0) return true;
+    }
+    return false;
+}
+
+// Returns the loss of a new text that has the tokens of text[:split], and then any token that begins with the rest.
+static float score_split(sm_model *model, const uint8_t *text, size_t split, size_t size) {
+    uint16_t tokens[SPLIT_CONTEXT_BYTES];
+    size_t num_tokens = sm_encode(&model->tokenizer, text, split, tokens);
+    sm_reset(model);
+    sm_step(model, SM_END_OF_TEXT);
+    float loss = 0;
+    for (size_t i = 0; i < num_tokens; i++) {
+        loss += sm_loss(model, tokens[i]);
+        sm_step(model, tokens[i]);
+    }
+    const Candidate *candidates = model->scratch.candidates;
+    int count = list_candidates(model, text + split, size - split);
+    if (count == 0) return INFINITY;
+    Candidate best = find_best(candidates, count);
+    return loss + sm_loss(model, best.token) - logf(sum_weights(candidates, count, best, 1.0f));
+}
+
+SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t size) {
+    size_t start = size > SPLIT_CONTEXT_BYTES ? size - SPLIT_CONTEXT_BYTES : 0;
+    size_t best_split = size;
+    float best_loss = INFINITY;
+    for (size_t num_held = 1; num_held <= size && num_held <= SM_MAX_TOKEN_BYTES; num_held++) {
+        size_t split = size - num_held;
+        if (!begins_token(model, prompt + split, num_held)) continue;
+        float loss = score_split(model, prompt + start, split - start, size - start);
+        if (loss < best_loss) {
+            best_loss = loss;
+            best_split = split;
+        }
+    }
+    sm_reset(model);
+    return best_split;
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
 // Loading
 //
 // A model file is a safetensors file: the length of a JSON header, that header, and the tensors. We skip the JSON. The
-// first tensor is an index with the config, the shuffles and the offsets of all other tensors, in the order in which
-// the functions below take them. lm/model/runtime_index.py writes it.
+// first tensor is an index with the config, the tokenizer, the shuffles and the offsets of all other tensors, in the
+// order in which the functions below take them. lm/model/runtime_index.py writes it.
 
-enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 1 };  // The magic number reads "spik".
+enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 2 };  // The magic number reads "spik".
 
 // After the first error, the loader returns only NULL and zeros. So it is enough to check before using a pointer.
 typedef struct {
@@ -861,7 +1087,10 @@ static void load_config(Loader *loader, Config *config) {
             "this is not a model file with an index for the runtime. `spikemesh export` without --dense writes one");
     require(loader, take_word(loader) == INDEX_VERSION, "the file needs another version of this runtime");
     config->format = (Format)take_setting(loader, FLOAT32, INT4);
+    config->vocab_size = take_setting(loader, FIRST_MERGED_TOKEN, NO_TOKEN);
+    config->d_embedding = take_setting(loader, 1, 1 << 14);
     config->d_model = take_setting(loader, 1, 1 << 14);
+    require(loader, config->d_model % config->d_embedding == 0, "the file is damaged: the embedding has a wrong width");
     config->d_ff = take_setting(loader, 1, 1 << 16);
     config->num_layers = take_setting(loader, 1, 512);
     config->conv_size = take_setting(loader, 1, 32);
@@ -869,52 +1098,57 @@ static void load_config(Loader *loader, Config *config) {
     config->max_event = take_setting(loader, 1, 127);
     config->gate = take_setting(loader, 0, 1);
     config->norm = take_setting(loader, 0, 1);
-    config->ngram_order = take_setting(loader, 1, MAX_NGRAM);
-    config->word_embedding = take_setting(loader, 0, 1);
-    config->ngram_rows = take_setting(loader, 1, 1 << 24);
-    config->ngram_dim = take_setting(loader, 1, 1 << 14);
-    config->column_embedding = take_setting(loader, 0, 1);
     config->fast_weight_heads = take_setting(loader, 0, 64);
     config->copy_length = take_setting(loader, 0, 255);
 }
 
-// Completes a table whose kind and shape are given.
-static Table load_table(Loader *loader, Table table) {
+// Checks what encoding and decoding rely on: a merge joins earlier tokens, and its result is not too long.
+static void load_tokenizer(Loader *loader, sm_tokenizer *tokenizer) {
+    int num_merges = take_setting(loader, 0, (uint32_t)(loader->model->config.vocab_size - FIRST_MERGED_TOKEN));
+    tokenizer->merges = take_words(loader, num_merges);
+    tokenizer->order = take_words(loader, num_merges);
+    // Only merges that have been checked count, and sm_decode gives no bytes for a later token.
+    for (int i = 0; i < num_merges && !loader->error; i++) {
+        uint8_t bytes[SM_MAX_TOKEN_BYTES];
+        int left_size = sm_decode(tokenizer, (int)(tokenizer->merges[i] >> 16), bytes);
+        int right_size = sm_decode(tokenizer, (int)(tokenizer->merges[i] & 0xFFFF), bytes);
+        bool is_valid = left_size > 0 && right_size > 0 && left_size + right_size <= SM_MAX_TOKEN_BYTES;
+        require(loader, is_valid && tokenizer->order[i] < (uint32_t)num_merges, "the file's tokenizer is damaged");
+        tokenizer->num_merges++;
+    }
+}
+
+static void find_valid_states(Loader *loader, sm_model *model) {
+    model->valid_states = allocate(loader, model->config.vocab_size, sizeof(uint8_t));
+    if (loader->error) return;
+    for (int token = 0; token < model->config.vocab_size; token++) {
+        uint8_t bytes[SM_MAX_TOKEN_BYTES];
+        int size = sm_decode(&model->tokenizer, token, bytes);
+        for (int start = COMPLETE; start < INVALID && size > 0; start++) {
+            Utf8State state = (Utf8State)start;
+            for (int i = 0; i < size && state != INVALID; i++) state = read_utf8(state, bytes[i]);
+            if (state != INVALID) model->valid_states[token] |= (uint8_t)(1 << start);
+        }
+    }
+    model->valid_states[SM_END_OF_TEXT] = 1 << COMPLETE;
+}
+
+static void load_embedding(Loader *loader, Embedding *embedding) {
     const Config *config = &loader->model->config;
-    require(loader, table.first_channel + table.width <= config->d_model, "the file is damaged: a table is too wide");
     if (config->format == FLOAT32) {
-        table.rows = take_tensor(loader, table.num_rows, 4 * table.width, 4);
+        embedding->rows = take_tensor(loader, config->vocab_size, 4 * config->d_embedding, 4);
     } else {
-        table.rows = take_tensor(loader, table.num_rows, table.width, 1);
-        table.scales = take_floats(loader, table.num_rows);
-    }
-    return table;
-}
-
-static void load_tables(Loader *loader, sm_model *model) {
-    const Config *config = &model->config;
-    model->byte_table = load_table(loader, (Table){.num_rows = NUM_BYTES, .width = config->d_model});
-    if (config->column_embedding) {
-        Table columns = {.kind = BY_COLUMN, .num_rows = MAX_COLUMN + 1, .width = COLUMN_WIDTH};
-        columns.first_channel = config->ngram_dim;
-        model->tables[model->num_tables++] = load_table(loader, columns);
-    }
-    Table hashed = {.kind = BY_WORD, .num_rows = config->ngram_rows, .width = config->ngram_dim};
-    if (config->word_embedding) model->tables[model->num_tables++] = load_table(loader, hashed);
-    hashed.kind = BY_NGRAM;
-    for (hashed.order = 2; hashed.order <= config->ngram_order; hashed.order++) {
-        model->tables[model->num_tables++] = load_table(loader, hashed);
+        embedding->rows = take_tensor(loader, config->vocab_size, config->d_embedding, 1);
+        embedding->scales = take_floats(loader, config->vocab_size);
     }
 }
 
-// Takes the rows of a matrix. The last strip may reach beyond them, but not beyond the file. That holds for every valid
-// file, because it ends with the output layer, whose rows are whole strips.
+// Takes the rows of a matrix. A strip may begin before them, but not before the file. That holds for every valid file,
+// because it begins with the index.
 static const uint8_t *take_rows(Loader *loader, int num_rows, int row_bytes, unsigned alignment) {
     const uint8_t *rows = take_tensor(loader, num_rows, row_bytes, alignment);
-    if (!rows) return NULL;
-    uint64_t end = (uint64_t)(rows - loader->tensors) + (uint64_t)num_rows * (uint64_t)row_bytes;
-    int num_beyond = (STRIP_BYTES - row_bytes % STRIP_BYTES) % STRIP_BYTES;
-    require(loader, end + (uint64_t)num_beyond <= loader->size, "the file is truncated or damaged");
+    if (rows)
+        require(loader, rows - loader->tensors >= STRIP_BYTES, "the file is damaged: a matrix overlaps the index");
     return rows;
 }
 
@@ -953,8 +1187,7 @@ static void load_neurons(Loader *loader, Neurons *neurons, int size, bool is_shu
     }
 }
 
-static void load_input(Loader *loader, Input *input, bool is_shuffled) {
-    int width = loader->model->config.d_model;
+static void load_input(Loader *loader, Input *input, int width, bool is_shuffled) {
     int num_taps = loader->model->config.conv_size;
     const float *taps_by_channel = take_floats(loader, width * num_taps);
     input->taps = allocate(loader, num_taps * width, sizeof(float));
@@ -975,7 +1208,7 @@ static void load_block(Loader *loader, Block *block) {
     const Config *config = &loader->model->config;
     int width = config->d_model;
     int num_heads = config->fast_weight_heads;
-    load_input(loader, &block->input, true);
+    load_input(loader, &block->input, width, true);
     block->w_in = load_matrix(loader, config->format, width, get_w_in_outputs(config), config->num_groups);
     if (num_heads > 0) {
         int num_groups = gcd(config->num_groups, num_heads);  // No head may straddle two groups.
@@ -987,19 +1220,24 @@ static void load_block(Loader *loader, Block *block) {
 }
 
 static void load_copy_head(Loader *loader, CopyHead *head) {
-    int max_length = loader->model->config.copy_length;
-    const float *length_logits = take_floats(loader, max_length);
+    const Config *config = &loader->model->config;
+    const float *length_logits = take_floats(loader, config->copy_length + 1);
     float decay = sigmoid(take_float(loader));
-    head->prior = exponential(clamp(take_float(loader), -20.0f, INFINITY));
-    head->gain = 8.0f * take_float(loader);  // The limits and this factor are those of lm/layers/connectivity.py.
-    head->length_weights = allocate(loader, max_length + 1, sizeof(float));
+    head->gain = take_float(loader);
+    head->damping = take_float(loader);
+    head->length_weights = allocate(loader, config->copy_length + 1, sizeof(float));
     head->age_weights = allocate(loader, COPY_WINDOW, sizeof(float));
-    head->match_lengths = allocate_state(loader, COPY_WINDOW, sizeof(uint8_t));
+    head->recent = allocate(loader, COPY_WINDOW, sizeof(uint16_t));
+    head->match_lengths = allocate(loader, COPY_WINDOW, sizeof(uint8_t));
+    head->votes = allocate(loader, config->vocab_size, sizeof(float));
+    head->voted = allocate(loader, COPY_WINDOW, sizeof(uint16_t));
+    head->totals = allocate(loader, COPY_WINDOW, sizeof(float));
+    head->boosts = allocate(loader, COPY_WINDOW, sizeof(float));
     if (loader->error) return;
-    for (int length = 1; length <= max_length; length++) {
-        head->length_weights[length] = exponential(clamp(length_logits[length - 1], -INFINITY, 40.0f));
+    for (int length = 0; length <= config->copy_length; length++) {
+        head->length_weights[length] = exponential(clamp(length_logits[length], -INFINITY, MAX_COPY_EXPONENT));
     }
-    double weight = decay;                                           // decay^(age + 1)
+    double weight = 1;                                               // decay^age
     for (int age = 0; age < COPY_WINDOW && weight > 1e-30; age++) {  // Smaller floats would be slow to multiply.
         head->age_weights[age] = (float)weight;
         weight *= decay;
@@ -1017,21 +1255,26 @@ static void allocate_scratch(Loader *loader, Scratch *scratch) {
     scratch->shuffled = allocate(loader, max_neurons + MASK_BITS, sizeof(uint8_t));
     scratch->events.rows = allocate(loader, max_neurons, sizeof(int));
     scratch->events.sizes = allocate(loader, max_neurons, sizeof(int16_t));
+    scratch->candidates = allocate(loader, config->vocab_size, sizeof(Candidate));
 }
 
 static void load_model(Loader *loader, sm_model *model) {
     const Config *config = &model->config;
     load_config(loader, &model->config);
-    load_tables(loader, model);
+    load_tokenizer(loader, &model->tokenizer);
+    load_embedding(loader, &model->embedding);
+    find_valid_states(loader, model);
     model->blocks = allocate(loader, config->num_layers, sizeof(Block));
     for (int i = 0; i < config->num_layers && !loader->error; i++) load_block(loader, &model->blocks[i]);
-    load_input(loader, &model->last_input, false);
-    model->w_logits = load_matrix(loader, get_precise_format(config), config->d_model, NUM_BYTES, 1);
+    load_input(loader, &model->last_input, config->d_embedding, false);
+    model->w_logits = load_matrix(loader, get_precise_format(config), config->d_embedding, config->vocab_size, 1);
+    model->logits = allocate_state(loader, config->vocab_size, sizeof(float));
     if (config->copy_length > 0) load_copy_head(loader, &model->copy_head);
     allocate_scratch(loader, &model->scratch);
     model->statistics.num_memory_bytes += sizeof(sm_model);
     model->statistics.num_populations = 2 * config->num_layers + 1;
     model->statistics.max_event = config->max_event;
+    model->statistics.vocab_size = config->vocab_size;
 }
 
 // Points the loader at the tensors.
@@ -1076,8 +1319,8 @@ SM_API void sm_reset(sm_model *model) {
         model->blocks[i].hidden.num_events = 0;
     }
     model->last_input.neurons.num_events = 0;
-    memset(&model->text, 0, sizeof model->text);
-    memset(model->logits, 0, sizeof model->logits);
+    model->copy_head.num_recent = 0;
+    model->utf8_state = COMPLETE;
     model->statistics.num_steps = 0;
     model->statistics.num_synaptic_operations = 0;
     model->statistics.num_weight_bytes = 0;
@@ -1100,6 +1343,8 @@ SM_API sm_population sm_get_population(const sm_model *model, int index) {
 
 SM_API float sm_get_copy_logit(const sm_model *model, int age) {
     const CopyHead *head = &model->copy_head;
-    if (model->config.copy_length == 0 || age < 0 || age >= model->text.length - 1) return 0;
-    return head->match_lengths[age] > head->longest_ignored ? head->scale * get_vote(head, age) : 0;
+    if (age < 0 || age >= head->num_recent) return 0;
+    int i = 0;
+    while (head->voted[i] != head->recent[age]) i++;
+    return head->boosts[i] * get_vote(head, age) / head->totals[i];
 }

@@ -1,10 +1,14 @@
-// Runs a spikemesh language model, one byte at a time. It needs GCC or Clang and a little-endian CPU of 32 or 64 bits.
+// Runs a spikemesh language model, one token at a time. It needs GCC or Clang and a little-endian CPU of 32 or 64 bits.
 //
 //     sm_model *model = sm_open(file, file_size, &error);
-//     for (each byte of the prompt) sm_step(model, byte, false);
+//     size_t num_tokens = sm_encode(sm_get_tokenizer(model), prompt, prompt_size, tokens);
+//     sm_step(model, SM_END_OF_TEXT);
+//     for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i]);
 //     for (;;) {
-//         uint8_t byte = sm_sample(model, &sampler);
-//         sm_step(model, byte, true);
+//         int token = sm_sample(model, &sampler);
+//         if (token == SM_END_OF_TEXT) break;
+//         int size = sm_decode(sm_get_tokenizer(model), token, bytes);
+//         sm_step(model, token);
 //     }
 //
 // example.c is a whole program. An sm_model reads one text, and one thread at a time may use it. To read several texts
@@ -43,25 +47,60 @@ SM_API void sm_close(sm_model *model);
 // Starts a new text.
 SM_API void sm_reset(sm_model *model);
 
-// Reads one byte, and returns the 256 logits of the next one. The next call overwrites them.
-//
-// Set `is_generated` for bytes that the model has produced itself. Otherwise it copies from them, and soon loops.
-// The next byte without this flag, such as a user's reply, turns all earlier text into a prompt that it may copy from.
-SM_API const float *sm_step(sm_model *model, uint8_t byte, bool is_generated);
+// --- The tokenizer. Tokens 0 to 255 are single bytes, and those from 257 on join two earlier tokens.
 
-// Returns the loss, in nats, of the latest step's prediction if `byte` comes next.
-SM_API float sm_loss(const sm_model *model, uint8_t byte);
+enum {
+    SM_END_OF_TEXT = 256,  // This token precedes each text, and the model samples it to end one. It has no bytes.
+    SM_MAX_TOKEN_BYTES = 32,
+    SM_MAX_WORD_BYTES = 129,
+};
+
+// A list of merges. The functions below trust it. sm_open checks the one in a file.
+typedef struct {
+    int num_merges;
+    const uint32_t *merges;  // Token 257 + i joins the tokens in the high and the low 16 bits of merges[i].
+    const uint32_t *order;   // The indices that sort `merges`.
+} sm_tokenizer;
+
+SM_API const sm_tokenizer *sm_get_tokenizer(const sm_model *model);
+
+// Encodes any bytes, and returns the number of tokens. `tokens` must have room for `size` of them.
+SM_API size_t sm_encode(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens);
+
+// Writes up to SM_MAX_TOKEN_BYTES bytes of a token, and returns their number. They may end within a UTF-8 character.
+SM_API int sm_decode(const sm_tokenizer *tokenizer, int token, uint8_t *bytes);
+
+// Returns the size of the first word of a text. It depends only on the first SM_MAX_WORD_BYTES bytes. No token crosses
+// the end of a word, so a long text can be encoded in pieces that end there.
+SM_API int sm_measure_word(const uint8_t *text, size_t size);
+
+// --- Reading and writing text
+
+// Reads one token, and returns the `vocab_size` logits of the next one. The next call overwrites them. Returns NULL,
+// and reads nothing, if the model has no such token.
+SM_API const float *sm_step(sm_model *model, int token);
+
+// Returns the loss, in nats, of the latest step's prediction if `token` comes next.
+SM_API float sm_loss(const sm_model *model, int token);
 
 typedef struct {
-    float temperature;      // 0 always picks the most likely byte.
-    int top_k;              // Consider only this many of the most likely bytes. 0 considers all.
+    float temperature;      // 0 always picks the most likely token.
+    int top_k;              // Consider only this many of the most likely tokens. 0 considers all.
     float top_p;            // Of those, consider only the most likely whose probabilities add up to this. 0 or 1: all.
     uint64_t random_state;  // Set it to any seed. Each sample advances it.
+    const uint8_t *prefix;  // The next token must begin with these bytes. See sm_split_prompt.
+    size_t prefix_size;     // Each sample sets this back to 0.
 } sm_sampler;
 
-// Samples the next byte from the latest step's prediction. Only bytes that keep the text valid UTF-8 are considered.
-// There is no prediction before the first step, so read a newline if the prompt is empty.
-SM_API uint8_t sm_sample(const sm_model *model, sm_sampler *sampler);
+// Samples the next token from the latest step's prediction. Only tokens that keep the text valid UTF-8 are considered.
+// Returns SM_END_OF_TEXT if the model ends the text, or if no token has the prefix.
+SM_API int sm_sample(sm_model *model, sm_sampler *sampler);
+
+// Returns how many bytes of a prompt to encode and read. Make the rest the sampler's prefix (token healing).
+//
+// A prompt may end in a blank or within a word, where the model has never seen a token end. This function lets the
+// model judge where the prompt's last token most probably begins. It takes about 100 steps, and then calls sm_reset.
+SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t size);
 
 // --- Looking inside. The counts start at sm_open or sm_reset.
 
@@ -72,6 +111,7 @@ typedef struct {
     uint64_t num_memory_bytes;         // All that sm_open has allocated.
     int num_populations;               // Two per block, and then that of the output layer.
     int max_event;                     // 1 for binary spikes, and at most 127.
+    int vocab_size;                    // The number of logits.
 } sm_statistics;
 
 SM_API sm_statistics sm_get_statistics(const sm_model *model);
@@ -85,8 +125,8 @@ typedef struct {
 // Returns a layer of neurons, or one without neurons if there is no such index.
 SM_API sm_population sm_get_population(const sm_model *model, int index);
 
-// Returns how much the copy head has added, at the latest step, to the logit of the byte that was read `age` steps
-// before that step. It is 0 if the model has no copy head.
+// Returns how much the copy head has added to a logit, at the latest step, because of the token that was read `age`
+// steps before that step. It is 0 if the model has no copy head.
 SM_API float sm_get_copy_logit(const sm_model *model, int age);
 
 #ifdef __cplusplus

@@ -63,7 +63,7 @@ NODE = "swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.ro
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
-LM = "lm lm.layers lm.model lm.inference lm.data lm.train lm.presets lm.pretrained"
+LM = "lm lm.tokenizer lm.layers lm.model lm.inference lm.data lm.train lm.presets lm.pretrained"
 
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
@@ -121,15 +121,16 @@ LAYERS: Mapping[str, Layer] = {
         f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run diloco.outer diloco.ranks diloco.rounds",
         "numpy torch msgspec blake3 transformers",
     ),
-    "lm.layers": _layer("neurons and layers do not depend on any model", "kernels", "numpy torch triton"),
+    "lm.tokenizer": _layer("only learning a tokenizer needs a library", "kernels", "numpy", "tokenizers"),
+    "lm.layers": _layer("neurons and layers do not depend on any model", "kernels lm.tokenizer", "numpy torch triton"),
     "lm.pretrained": _layer("the shipped model is only a file", ""),
     "lm.model": _layer(
         "a model needs no network, and no file but its own",
-        f"{UTILS} kernels swarm.codec diloco.outer lm.layers lm.pretrained",
+        f"{UTILS} kernels swarm.codec diloco.outer lm.tokenizer lm.layers lm.pretrained",
         "numpy torch msgspec",
     ),
-    "lm.inference": _layer("inference runs without torch", "kernels lm.model", "numpy"),
-    "lm.data": _layer("a dataset is bytes for any model", "utils.files", "numpy msgspec", "pyarrow datasets"),
+    "lm.inference": _layer("inference runs without torch", "kernels lm.tokenizer lm.model", "numpy"),
+    "lm.data": _layer("a dataset is text for any model", "utils.files lm.tokenizer", "numpy msgspec", "pyarrow datasets"),
     "lm.train": _layer(
         "training runs without a network, once its dataset is loaded",
         f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.layers lm.model lm.data",

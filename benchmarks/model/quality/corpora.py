@@ -20,10 +20,10 @@ class WikiText:
     name: ClassVar = "wikitext"
     SHA256_PREFIXES: ClassVar = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
 
-    def read(self, split: Split) -> bytes:
-        """Return a split. Raise `ValueError` if its file is missing or holds other text."""
+    def read(self, split: Split) -> list[bytes]:
+        """Return a split as one document. Raise `ValueError` if its file is missing or holds other text."""
         names = f"{split}.txt", f"{split}.txt.gz", f"wiki.{split}.tokens"
-        return _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "wikitext-2-v1")
+        return [_read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "wikitext-2-v1")]
 
 
 @dataclass(frozen=True)
@@ -33,18 +33,13 @@ class Books:
     folder: Path
     name: ClassVar = "books"
     SHA256_PREFIXES: ClassVar = {"train": "31b1cf9e592d5099", "valid": "2a6ec0f03f355a83", "test": "417a411805027d8a"}
-    MAX_BYTES: ClassVar = 10_000_000
 
-    def read(self, split: Split) -> bytes:
-        """Return up to 10 MB of a split. Raise `ValueError` if its file is missing or holds other text."""
-        return "\n\n".join(self.read_chapters(split)).encode()[: self.MAX_BYTES]
-
-    def read_chapters(self, split: Split) -> list[str]:
-        """Return all chapters of a split. Raise `ValueError` if its file is missing or holds other text."""
+    def read(self, split: Split) -> list[bytes]:
+        """Return the chapters of a split. Raise `ValueError` if its file is missing or holds other text."""
         stem = "train-1" if split == "train" else split
         names = f"{stem}.jsonl", f"{stem}.jsonl.gz"
         lines = _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "our selection of books")
-        return [json.loads(line)["text"] for line in lines.splitlines()]
+        return [json.loads(line)["text"].encode() for line in lines.splitlines()]
 
 
 Corpus = WikiText | Books

@@ -25,7 +25,7 @@ import numpy.typing as npt
 from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError, join_sentences
-from spikemesh.lm.data import Corpus, take_spaced_sequences
+from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.evaluator import make_eval_options
@@ -40,6 +40,8 @@ from spikemesh.lm.presets import (
     load_preset,
 )
 from spikemesh.lm.size import estimate_footprint
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
+from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
 from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, check_new_run
@@ -57,6 +59,8 @@ from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
 from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import SILENT, Progress
 
+SAMPLE_BYTES_PER_TOKEN = 2048
+"""The tokenizer is learned from one piece of text of this size for each token of the vocabulary."""
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
 MAX_CALIBRATION_LENGTH = 256
@@ -205,10 +209,24 @@ def create_run(
     seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
     require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    sample = take_spaced_sequences(corpus.train_text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
+    text = corpus.train_text
+    config = add_tokenizer(config, text, progress)
+    configs = configs._replace(model=config)
+    sample = take_spaced_sequences(
+        TokenizedText(text, config.tokenizer), num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len
+    )
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_run(configs, dataset=STANDARD_LIBRARY if data is None else "")
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
+
+
+def add_tokenizer(config: ModelConfig, text: Text, progress: Progress = SILENT) -> ModelConfig:
+    """Return `config` with merges that are learned from a sample of `text`, unless it has some or reads bytes."""
+    if config.merges or config.vocab_size == BYTE_VOCAB_SIZE:
+        return config
+    progress.begin("learning a tokenizer", 0)
+    sample = take_spaced_pieces(text, num_pieces=config.vocab_size, piece_bytes=SAMPLE_BYTES_PER_TOKEN)
+    return config.replace(merges=learn_tokenizer(sample, config.vocab_size).to_base64())
 
 
 def get_max_calibration_length(config: ModelConfig) -> int:
@@ -219,7 +237,7 @@ def get_max_calibration_length(config: ModelConfig) -> int:
 
 def estimate_init_bytes(config: ModelConfig, num_tokens: int) -> int:
     """Estimate the peak memory of a process that runs `store_initial_weights` on a sample of `num_tokens`."""
-    # The embedding tables stay in memory, and a block is freed only after the next one has been created.
+    # The embedding and the output layer stay in memory, and a block is freed only after the next one has been created.
     resident = config.replace(num_layers=min(2, config.num_layers))
     activation_bytes = BYTES_PER_ACTIVATION * num_tokens * (config.d_model + config.num_hidden)
     return PROCESS_BYTES + WEIGHT_BYTES * resident.layout.num_parameters + activation_bytes

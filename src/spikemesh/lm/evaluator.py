@@ -34,8 +34,7 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
         DataError: If the text cannot be read.
         InvalidData: If the run's model is not one that this version of spikemesh can build.
     """
-    from spikemesh.lm.data import Corpus
-    from spikemesh.lm.data.corpus import take_eval_sequences
+    from spikemesh.lm.data import Corpus, take_spaced_pieces
     from spikemesh.lm.inference import Runtime, score_documents
     from spikemesh.lm.model import ModelWeights
 
@@ -48,9 +47,7 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     if config.eval_data and not corpus.has_validation_split:
         # `Corpus.load` splits every dataset. The node does not train on `eval_data`, so take the larger part.
         text = corpus.train_text
-    sample = [
-        row.astype(np.uint8).tobytes() for row in take_eval_sequences(text, num_bytes=num_bytes, seq_len=SEQUENCE_BYTES)
-    ]
+    sample = take_spaced_pieces(text, num_pieces=num_bytes // SEQUENCE_BYTES, piece_bytes=SEQUENCE_BYTES)
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
         # A poisoned model can overflow. The loss is then infinite or NaN, for which a sealer refuses the update.

@@ -18,7 +18,6 @@ import msgspec
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS, NUM_KEYS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.lm.model.quantization import WeightFormat
 from spikemesh.lm.model.runtime_index import get_file_shapes
 from spikemesh.lm.train.memory import (
@@ -34,11 +33,6 @@ if TYPE_CHECKING:
     from spikemesh.lm.model import ModelConfig
     from spikemesh.lm.presets import Preset
 
-BYTE_MATCH_RATE = 1 / 16
-"""The approximate fraction of earlier bytes that equal the latest byte. Each match costs the copy head one addition.
-
-The measured fraction is 0.06 in English prose (Debian's `anarchism` package) and 0.10 in Python's standard library.
-"""
 OPERATIONS_PER_HEAD = NUM_KEYS + (3 * NUM_KEY_GROUPS + 3) * HEAD_DIM
 """The operations of one fast-weight head per token.
 
@@ -143,10 +137,8 @@ class Operations(NamedTuple):
     """One per block and channel of the residual stream."""
     fast_weights: float
     """`OPERATIONS_PER_HEAD` for each head."""
-    tables: float
-    """One per element that a table adds to the byte embedding."""
     copy_head: float
-    """One per match, and one per logit."""
+    """At most: two to cast each vote of a full window, and six to raise a logit for each."""
 
 
 def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = None) -> Operations:
@@ -171,8 +163,7 @@ def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = No
         gates=2 * config.num_layers * config.d_ff if config.gate else 0,
         residuals=config.num_layers * config.d_model,
         fast_weights=config.num_layers * config.fast_weight_heads * OPERATIONS_PER_HEAD,
-        tables=sum(table.width for table in config.tables),
-        copy_head=COPY_WINDOW * BYTE_MATCH_RATE + VOCAB_SIZE if config.copy_length else 0,
+        copy_head=2 * COPY_WINDOW + 6 * min(COPY_WINDOW, config.vocab_size) if config.copy_length else 0,
     )
 
 

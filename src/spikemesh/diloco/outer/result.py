@@ -16,11 +16,13 @@ class StepReport:
     Attributes:
         loss: The training loss, if the loop knows it.
         num_tokens: The number of tokens in the batch.
+        num_bytes: The size of their text, if the loop knows it.
         metrics: Any further numbers to show, by a name in snake case.
     """
 
     loss: float | None
     num_tokens: int
+    num_bytes: int = 0
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 

@@ -1,17 +1,19 @@
-"""Forward and backward kernels of the copy head, a layer that predicts bytes by copying from earlier in the text.
+"""Forward and backward kernels of the copy head, a layer that raises the logits of a document's recent tokens.
 
-A *match* is an earlier position where the text ended in the same bytes as it does now. A match that is n bytes long and
-lies d tokens back has the score `weight[n] * decay[d - 1]`, and it votes for the byte that followed it:
+Each recent token votes for itself with the strength `weight[n] * decay[age]`, where n is its *match length*. With
+`votes[x]` as the total for the token x:
 
-    logit[x] = gain * (total score of the matches that vote for byte x) / (prior + total score of all matches)
+    output[x] = logit[x] + gain * log(1 + votes[x] * exp(-damping * logit[x]))
 
-`lm/layers/copy_head.py` has the torch reference implementation.
+`lm/layers/copy_head.py` explains this, and has the torch reference implementation.
 
-Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch, K maximum match length,
-D maximum distance of a match.
+Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch, V vocabulary, K maximum
+match length, W window.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -22,35 +24,32 @@ Floats = npt.NDArray[np.float32]
 Tokens = npt.NDArray[np.int64]
 
 
-def copy_head_forward(
-    tokens: Tokens, weight: Floats, decay: Floats, prior: float, gain: float, *, logits: Floats
-) -> None:
-    """Write the copy head's share of the logits.
+class CopyFactors(NamedTuple):
+    """The learned numbers of a copy head, or their gradients."""
 
-    Args:
-        tokens: Token history [T, B], with -1 as padding before the start of a sequence.
-        weight: Score of a match for each length from 0 to K, shape [K + 1].
-        decay: Factor on that score for each distance from 1 to D, shape [D].
-        prior: Constant in the denominator. It keeps the logits small while the matches are weak.
-        gain: Output scale. No value written to `logits` exceeds it in magnitude.
-        logits: Output [L, B, 256].
-    """
-    native.copy_head_forward(
-        flat_view(tokens), weight, decay, prior, gain, flat_view(logits), tokens.shape[1], logits.shape[0]
-    )
+    weight: Floats
+    """The strength of a vote for each match length from 0 to K, as [K + 1]."""
+    decay: Floats
+    """The factor on that strength for each age from 0 on, as [W]. Older tokens do not vote."""
+    gain: float
+    damping: float
+
+
+def copy_head_forward(logits: Floats, tokens: Tokens, factors: CopyFactors, *, output: Floats) -> None:
+    """Write the raised `logits` [L, B, V] to `output`, given the history `tokens` [T, B]."""
+    _, batch_size, vocab_size = logits.shape
+    native.copy_head_forward(flat_view(logits), flat_view(tokens), *factors, flat_view(output), batch_size, vocab_size)
 
 
 def copy_head_backward(
-    tokens: Tokens, weight: Floats, decay: Floats, prior: float, gain: float, grad: Floats
-) -> tuple[Floats, Floats, Floats]:
-    """Backpropagate `grad` [L, B, 256], the gradient of the logits.
-
-    Returns:
-        The gradient of `weight`, the gradient of `decay`, and a two-element array with the gradients of `prior` and
-        `gain`.
-    """
-    gradients = np.empty_like(weight), np.empty_like(decay), np.empty(2, np.float32)
-    native.copy_head_backward(
-        flat_view(tokens), weight, decay, prior, gain, flat_view(grad), *gradients, tokens.shape[1], grad.shape[0]
-    )
-    return gradients
+    logits: Floats, tokens: Tokens, factors: CopyFactors, grad_output: Floats, *, grad_logits: Floats
+) -> CopyFactors:
+    """Backpropagate `grad_output` [L, B, V]. Write the gradient of `logits`, and return those of `factors`."""
+    _, batch_size, vocab_size = logits.shape
+    grad_weight = np.empty_like(factors.weight)
+    grad_decay = np.empty_like(factors.decay)
+    grad_scalars = np.empty(2, np.float32)
+    inputs = flat_view(logits), flat_view(tokens), *factors, flat_view(grad_output)
+    outputs = flat_view(grad_logits), grad_weight, grad_decay, grad_scalars
+    native.copy_head_backward(*inputs, *outputs, batch_size, vocab_size)
+    return CopyFactors(grad_weight, grad_decay, *grad_scalars.tolist())

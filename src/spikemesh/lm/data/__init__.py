@@ -1,4 +1,4 @@
-"""Load text datasets as bytes: file discovery, decompression, the held-out split, data shards and batches."""
+"""Load text datasets: file discovery, decompression, the held-out split, data shards and batches of tokens."""
 
 import lazy_loader
 

@@ -1,37 +1,25 @@
-"""Split a dataset into training and held-out text, assign data shards, and sample batches.
+"""Split a dataset into training and held-out text, and assign data shards.
 
 A dataset consists of *documents*, which are files or rows of a table. A *data shard* is one of several disjoint parts
 of the training text, for workers that have the same dataset.
 
 A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
-sizes, so all workers hold out the same text without communicating. A batch depends only on `(seed, step)`, so a resumed
-run sees the same batches as an uninterrupted one.
-
-A *span* is a series of consecutive sequences. The model's recurrent neuron state is carried from one sequence of a span
-to the next, for truncated backpropagation through time (TBPTT).
-
-Shape letters: B is the number of sequences and L is the sequence length. Sequences for next-byte prediction have L + 1
-bytes, so that they include the last target.
+sizes, so all workers hold out the same text without communicating.
 """
 
 from __future__ import annotations
 
 import hashlib
 import heapq
-import math
 import os
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
-
-import numpy as np
-import numpy.typing as npt
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data.discovery import Document, find_documents
-from spikemesh.lm.data.documents import Text, concatenate, find_document_starts, read_sequences
+from spikemesh.lm.data.documents import Text, concatenate
 from spikemesh.utils.progress import SILENT, Progress
 
 HELD_OUT_PERCENT = 5
@@ -140,102 +128,6 @@ class Corpus:
     def held_out_text(self) -> Text:
         """All held-out documents, concatenated."""
         return _concatenate(self.held_out)
-
-
-def sample_batch(text: Text, *, seed: int, step: int, batch_size: int, seq_len: int) -> npt.NDArray[np.int64]:
-    """Sample sequences [B, L + 1] at random offsets that depend only on `seed` and `step`.
-
-    Raises:
-        DataError: If `text` is too short for one sequence.
-    """
-    _check_length(text, seq_len)
-    rng = np.random.default_rng([seed, step])
-    return read_sequences(text, rng.integers(0, len(text) - seq_len, size=batch_size), seq_len + 1)
-
-
-GOLDEN_RATIO = (1 + 5**0.5) / 2
-
-INTERLEAVE_STEPS = 8
-"""The number of training steps from one sequence of a span to the next sequence of that span.
-
-The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
-row and overfit to it (see docs/findings.md).
-"""
-
-
-class TBPTTBatch(NamedTuple):
-    """A batch with one sequence from each of B spans."""
-
-    tokens: npt.NDArray[np.int64]
-    """The sequences [B, L + 1]."""
-    resets: npt.NDArray[np.bool_]
-    """A mask [B, L] that is true where a token starts a document or a span. The neuron state is reset there."""
-
-
-def sample_tbptt_batch(
-    text: Text, *, seed: int, step: int, batch_size: int, seq_len: int, span_sequences: int
-) -> TBPTTBatch:
-    """Sample a batch in which each row continues where it ended `INTERLEAVE_STEPS` steps earlier.
-
-    After `span_sequences` sequences, a row starts a new span. The rows are staggered, so they start new spans at
-    different steps. Spans are shortened if `text` is too short for them. They are drawn without replacement, so each
-    epoch reads nearly all of `text` once.
-    """
-    _check_length(text, seq_len)
-    span_sequences = min(span_sequences, (len(text) - 1) // seq_len)
-    # Steps take turns between `INTERLEAVE_STEPS` groups of B spans. A row has read `row_steps` sequences in its group,
-    # counting a head start that staggers the rows. `numbers` gives each (span index, group, row) a span of its own.
-    group_step, group = divmod(step, INTERLEAVE_STEPS)
-    row_steps = group_step + np.arange(batch_size) * span_sequences // batch_size
-    span_indices, positions = np.divmod(row_steps, span_sequences)
-    numbers = (span_indices * INTERLEAVE_STEPS + group) * batch_size + np.arange(batch_size)
-    span_starts = [_find_span(len(text) - 1, span_sequences * seq_len, seed, number) for number in numbers.tolist()]
-    starts = np.array(span_starts) + positions * seq_len
-    resets = find_document_starts(text, starts, seq_len)
-    resets[:, 0] |= positions == 0
-    return TBPTTBatch(read_sequences(text, starts, seq_len + 1), resets)
-
-
-def _find_span(num_bytes: int, span_bytes: int, seed: int, number: int) -> int:
-    """Return the offset of the `number`-th span that is drawn from a text.
-
-    Each epoch cuts the text into spans at new boundaries, and visits them with a stride that is coprime to their count.
-    Unlike a shuffled list, this needs no memory for a large text.
-    """
-    num_spans = max(1, num_bytes // span_bytes - 1)  # The bytes that are left over let the boundaries move.
-    epoch, index = divmod(number, num_spans)
-    rng = np.random.default_rng([seed, epoch])
-    shift = int(rng.integers(num_bytes - num_spans * span_bytes + 1))
-    first = int(rng.integers(num_spans))
-    stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.
-    while math.gcd(stride, num_spans) != 1:
-        stride += 1
-    return shift + (first + index * stride) % num_spans * span_bytes
-
-
-def take_spaced_sequences(text: Text, *, num_sequences: int, seq_len: int) -> npt.NDArray[np.int64]:
-    """Take evenly spaced sequences [B, L] from `text`, without randomness."""
-    _check_length(text, seq_len)
-    starts = np.arange(num_sequences) * (len(text) - seq_len) // num_sequences
-    return read_sequences(text, starts, seq_len)
-
-
-def _check_length(text: Text, seq_len: int) -> None:
-    if len(text) <= seq_len + 1:
-        raise DataError(
-            f"each worker needs more than {seq_len + 1} bytes of training text, got {len(text)}. "
-            "Use more text, fewer data shards or a smaller seq_len."
-        )
-
-
-def take_eval_sequences(text: Text, *, num_bytes: int, seq_len: int) -> npt.NDArray[np.int64]:
-    """Take evenly spaced sequences [B, L + 1] with about `num_bytes` in total. A short text reduces B and L."""
-    if len(text) < 2:
-        raise DataError(f"evaluation needs at least 2 bytes of held-out text, got {len(text)}. Use a larger dataset.")
-    length = min(seq_len, len(text) - 1)
-    num_sequences = max(1, min(num_bytes, len(text) - 1) // length)
-    starts = np.linspace(0, len(text) - length - 1, num_sequences).astype(np.int64)
-    return read_sequences(text, starts, length + 1)
 
 
 def _sort_non_empty(documents: Iterable[Document]) -> tuple[Document, ...]:

@@ -2,8 +2,6 @@
 
 Bytes are read only when a batch needs them. Files are not memory-mapped, because a user may shorten a file during
 training. Reading past the new end of a mapped file would kill the process with SIGBUS.
-
-Shape letters: B is the number of sequences in a batch.
 """
 
 from __future__ import annotations
@@ -91,10 +89,11 @@ class ConcatenatedText:
         self._sources = sources
         self._boundaries = np.cumsum([0, *map(len, sources)])
 
-    @property
-    def starts(self) -> npt.NDArray[np.int64]:
-        """The offset at which each document starts. In a slice of a longer text, the first document may be partial."""
-        return self._boundaries[:-1]
+    def iter_documents(self, start: int) -> Iterator[tuple[Source, int]]:
+        """Yield the documents from the byte offset `start` on, each with the offset within it at which to begin."""
+        first = int(np.searchsorted(self._boundaries, start, side="right")) - 1
+        for index in range(first, len(self._sources)):
+            yield self._sources[index], max(0, start - int(self._boundaries[index]))
 
     def __len__(self) -> int:
         return int(self._boundaries[-1])
@@ -126,18 +125,8 @@ def concatenate(sources: Sequence[Source]) -> ConcatenatedText:
     return ConcatenatedText([bytes(source) for source in sources]) if len(text) <= MAX_IN_MEMORY_BYTES else text
 
 
-def read_sequences(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.int64]:
-    """Read `length` bytes at each offset in `starts` [B], as tokens [B, length]."""
-    if isinstance(text, ConcatenatedText):
-        return np.stack([np.asarray(text[start : start + length]) for start in starts.tolist()]).astype(np.int64)
-    sequences: npt.NDArray[np.int64] = text[starts[:, None] + np.arange(length)].astype(np.int64)
-    return sequences
-
-
-def find_document_starts(text: Text, starts: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.bool_]:
-    """Return a mask [B, length] that is true where `read_sequences` would return the first byte of a document."""
-    document_starts = text.starts if isinstance(text, ConcatenatedText) else np.zeros(1, np.int64)
-    offsets = starts[:, None] + np.arange(length)
-    document_indices = np.searchsorted(document_starts, offsets, side="right") - 1
-    is_start: npt.NDArray[np.bool_] = document_starts[document_indices] == offsets
-    return is_start
+def take_spaced_pieces(text: Text, *, num_pieces: int, piece_bytes: int) -> list[bytes]:
+    """Return evenly spaced pieces of `text` that do not overlap. A short text gives fewer, or one shorter piece."""
+    num_pieces = max(1, min(num_pieces, len(text) // piece_bytes))
+    starts = np.linspace(0, max(0, len(text) - piece_bytes), num_pieces).astype(np.int64)
+    return [bytes(text[start : start + piece_bytes]) for start in starts.tolist()]

@@ -1,10 +1,12 @@
-"""Sample text from a model one byte at a time, in constant memory."""
+"""Sample text from a model one token at a time, in constant memory."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from spikemesh.lm.inference.runtime import Runtime, Sampler, Session
+from spikemesh.lm.tokenizer import END_OF_TEXT
 
 
 def sample(
@@ -20,14 +22,15 @@ def sample(
 ) -> Iterator[int]:
     """Yield up to `num_bytes` bytes that continue `prompt`. A seed gives the same bytes as in `runtime/example.c`.
 
-    Only bytes that keep the text valid UTF-8 are sampled. The output ends early if its next character would not fit.
+    Only tokens that keep the text valid UTF-8 are sampled. The output ends early if the model samples the end-of-text
+    token, or if the next character would not fit.
 
     Args:
-        model: A `Runtime`, or a `Session`, which continues from the text that it has already read.
-        prompt: The start of the text. An empty prompt is treated as a newline.
-        temperature: Softmax temperature. 0 always picks the most likely byte.
-        top_k: Sample only from this many of the most likely bytes. 0 disables the limit.
-        top_p: Sample only from the most likely bytes whose probabilities add up to `top_p` (nucleus sampling).
+        model: A `Runtime`, or a `Session`, in which a new text is started.
+        prompt: The start of a document. It may be empty, or end anywhere.
+        temperature: Softmax temperature. 0 always picks the most likely token.
+        top_k: Sample only from this many of the most likely tokens. 0 disables the limit.
+        top_p: Sample only from the most likely tokens whose probabilities add up to `top_p` (nucleus sampling).
         stop: End just before the first occurrence of any of these strings.
 
     Raises:
@@ -35,9 +38,10 @@ def sample(
     """
     check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stop)
     session = model.new_session() if isinstance(model, Runtime) else model
-    session.feed(prompt or b"\n")
     sampler = Sampler(temperature=temperature, top_k=top_k, top_p=top_p, random_state=seed)
-    return _truncate_at_stop(stop, continue_text(session, sampler, num_bytes))
+    session.feed(start_text(session, sampler, prompt))
+    pieces = continue_text(session, sampler, num_bytes)
+    return _truncate_at_stop(stop, chain.from_iterable(pieces))
 
 
 def check_sampling_options(
@@ -52,16 +56,35 @@ def check_sampling_options(
         raise ValueError("stop strings must not be empty")
 
 
-def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterator[int]:
-    """Yield up to `num_bytes` sampled bytes, each once the session has read it. End with a whole character."""
-    for num_remaining in range(num_bytes, 0, -1):
-        byte = session.sample(sampler)
-        # In UTF-8, the first byte of a character says how many bytes it has.
-        character_length = 1 + (byte >= 0xC0) + (byte >= 0xE0) + (byte >= 0xF0)
-        if character_length > num_remaining:
+def start_text(session: Session, sampler: Sampler, prompt: bytes) -> list[int]:
+    """Reset the session, and return the tokens to read. The prompt's last bytes become the sampler's prefix."""
+    split = session.split_prompt(prompt)
+    sampler.prefix = prompt[split:]
+    return [END_OF_TEXT, *session.config.tokenizer.encode(prompt[:split]).tolist()]
+
+
+def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterator[bytes]:
+    """Sample tokens, and yield the new bytes of each once the session has read it.
+
+    The first token's new bytes are those after the sampler's prefix. The last token is cut, so that the text has at
+    most `num_bytes` new bytes and ends with a whole character.
+    """
+    num_remaining = num_bytes
+    while num_remaining or sampler.prefix:
+        num_known = len(sampler.prefix)
+        token = session.sample(sampler)
+        if token == END_OF_TEXT:
             return
-        session.step(byte, generated=True)
-        yield byte
+        session.step(token)
+        new = session.config.tokenizer.decode([token])[num_known:]
+        for index, byte in enumerate(new):
+            # In UTF-8, the first byte of a character says how many bytes it has.
+            character_length = 1 + (byte >= 0xC0) + (byte >= 0xE0) + (byte >= 0xF0)
+            if index + character_length > num_remaining:
+                yield new[:index]
+                return
+        num_remaining -= len(new)
+        yield new
 
 
 def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[int]:

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import lif_backward, lif_forward
-from spikemesh.kernels.spiking.copy_head import copy_head_backward, copy_head_forward
+from spikemesh.kernels.spiking.copy_head import CopyFactors, copy_head_backward, copy_head_forward
 from spikemesh.lm.layers.memory_format import empty_like, is_feature_major, match_format, use_huge_pages
 
 FloatArray = npt.NDArray[np.float32]
@@ -117,31 +117,32 @@ class CompiledLif(torch.autograd.Function):
 
 
 class CompiledCopyHead(torch.autograd.Function):
-    """The copy head, which raises the logits of bytes that followed earlier occurrences of the current context.
+    """The copy head, which raises the logits of recent tokens. `copy_head.py` has the equations.
 
-    A *match* is an earlier position in `tokens` where the text ended in the same bytes as it does at the current
-    position. A match that is n bytes long and lies d tokens back has the score `weight[n] * decay[d - 1]`. The match
-    votes for the byte that followed it. The logit of a byte is
-
-        gain * (total score of the matches that vote for the byte) / (prior + total score of all matches)
-
-    `prior` and `gain` are one-element tensors. The output holds the logits [num_steps, B, 256] at the last `num_steps`
-    positions of `tokens`. `copy_head.CopyHead` computes the arguments from its learned parameters.
+    It takes the `logits` [L, B, V] after each of the last L `tokens` [T, B], and the fields of `copy_head.Factors`.
     """
 
     @staticmethod
     def forward(
-        ctx: Any, tokens: Tensor, num_steps: int, weight: Tensor, decay: Tensor, prior: Tensor, gain: Tensor
+        ctx: Any, logits: Tensor, tokens: Tensor, weight: Tensor, decay: Tensor, gain: Tensor, damping: Tensor
     ) -> Tensor:
-        logits = weight.new_empty(num_steps, tokens.shape[1], 256)
-        ctx.inputs = tokens.contiguous().numpy(), _as_numpy(weight), _as_numpy(decay), prior.item(), gain.item()
-        copy_head_forward(*ctx.inputs, logits=logits.numpy())
-        return logits
+        logits = logits.contiguous()
+        tokens = tokens.contiguous()
+        ctx.save_for_backward(logits, tokens)
+        ctx.factors = CopyFactors(_as_numpy(weight), _as_numpy(decay), gain.item(), damping.item())
+        output = empty_like(logits)
+        copy_head_forward(_as_numpy(logits), tokens.numpy(), ctx.factors, output=_as_numpy(output))
+        return output
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        tokens, weight, decay, prior, gain = ctx.inputs
-        gradients = copy_head_backward(tokens, weight, decay, prior, gain, _as_numpy(grad.contiguous()))
-        grad_weight, grad_decay, grad_scalars = map(torch.from_numpy, gradients)
-        return None, None, grad_weight, grad_decay, grad_scalars[:1], grad_scalars[1:]
+        logits, tokens = ctx.saved_tensors
+        grad_logits = empty_like(logits)
+        inputs = _as_numpy(logits), tokens.numpy(), ctx.factors, _as_numpy(grad.contiguous())
+        grads = copy_head_backward(*inputs, grad_logits=_as_numpy(grad_logits))
+        grad_weight = torch.from_numpy(grads.weight)
+        grad_decay = torch.from_numpy(grads.decay)
+        grad_gain = logits.new_tensor([grads.gain])
+        grad_damping = logits.new_tensor([grads.damping])
+        return grad_logits, None, grad_weight, grad_decay, grad_gain, grad_damping

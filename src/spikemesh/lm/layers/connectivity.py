@@ -1,8 +1,7 @@
 """What the torch layers share with code that must work without torch, such as the model config and `lm.inference`.
 
 That is the *shuffle*, the fixed permutation of a block-sparse layer's inputs, and the constants of the norm and the
-*copy head*. The copy head finds *matches*, which are earlier occurrences of the latest bytes, and raises the logits of
-the bytes that followed them.
+*copy head*, which raises the logits of recent tokens.
 """
 
 from __future__ import annotations
@@ -14,20 +13,12 @@ import numpy.typing as npt
 
 NORM_EPSILON = 1e-6
 """Added to the mean square in the RMS norm, so that an input of zeros gives zeros."""
-COPY_GAIN_SCALE = 8.0
-"""The copy head's output is scaled by this constant times a learned `gain`.
-
-A small change of `gain` thus has a large effect, so the output's scale adapts quickly at an ordinary learning rate.
-"""
-COPY_WINDOW = 4096
-"""How many tokens back the copy head searches for matches."""
-MAX_MATCH_LOGIT = 40.0
-"""The copy head weights each match by exp(a learned value). Clamping that value to this maximum prevents overflow."""
-MIN_LOG_PRIOR = -20.0
-"""The lower bound of the copy head's learned `prior`.
-
-The head divides by `exp(prior) + total weight of the matches`. The bound prevents 0 / 0 when there is no match.
-"""
+COPY_WINDOW = 1024
+"""How many tokens the copy head looks back."""
+COPY_CHUNK_TOKENS = 256
+"""The tokens per sequence that the copy head's torch implementation processes at once, which bounds its memory."""
+MAX_COPY_EXPONENT = 30.0
+"""The copy head multiplies two exponentials. Limiting both exponents to this keeps the product finite in float32."""
 
 
 def sample_permutation(size: int, *, seed: int = 0, name: str = "") -> npt.NDArray[np.int64]:

@@ -58,11 +58,11 @@ def split_features(x: Tensor, num_parts: int) -> tuple[Tensor, ...]:
     return tuple(part.permute(1, 2, 0) for part in parts)
 
 
-def concat_features(first: Tensor, second: Tensor) -> Tensor:
-    """Return `torch.cat([first, second], 2)` in the memory format of `first`."""
-    if not is_feature_major(first):
-        return torch.cat([first, second], 2)
-    return torch.cat([first.permute(2, 0, 1), second.permute(2, 0, 1)]).permute(1, 2, 0)
+def concat_features(*parts: Tensor) -> Tensor:
+    """Return `torch.cat(parts, 2)` in the memory format of the first part."""
+    if not is_feature_major(parts[0]):
+        return torch.cat(parts, 2)
+    return torch.cat([part.permute(2, 0, 1) for part in parts]).permute(1, 2, 0)
 
 
 def empty_like(x: Tensor) -> Tensor:

@@ -13,11 +13,13 @@ memory. The matrices are block-diagonal, so a *shuffle* (a fixed permutation) be
 Each layer's `forward` takes the state before the first token, and returns the state after the last one. The
 constructors leave the weights at zero, and `init.py` fills them in.
 
-Shapes: L tokens (time), B batch, D model width, T tokens including the earlier text. The order of the axes in memory
-depends on the device (see `layers.memory_format`).
+Shapes: L tokens (time), B batch, D model width, V vocabulary. The order of the axes in memory depends
+on the device (see `layers.memory_format`).
 """
 
 from __future__ import annotations
+
+from functools import reduce
 
 import torch
 import torch.nn.functional as F
@@ -31,37 +33,26 @@ from spikemesh.lm.layers.functional import call_with_recomputation
 from spikemesh.lm.layers.memory_format import concat_features, split_features, to_feature_major, to_time_major
 from spikemesh.lm.layers.norm import rms_norm
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.layout import VOCAB_SIZE, Matrix
+from spikemesh.lm.model.layout import Matrix
 
 LayerState = dict[str, Tensor]
 """What a layer carries from one token to the next, by the name of the part that owns it. The batch comes first."""
 
 
 class Embedding(nn.Module):
-    """Starts the residual stream: the embedding of each byte, plus those of the n-grams that end in it."""
+    """Starts the residual stream with the embedding of each token. A narrow embedding is repeated to fill it."""
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
-        self.tables = config.tables
-        self.bytes = nn.Parameter(torch.zeros(VOCAB_SIZE, config.d_model))
-        self.ngrams = nn.ParameterDict({table.key: torch.zeros(table.num_rows, table.width) for table in self.tables})
+        self.num_repeats = config.embedding_divisor
+        self.weight = nn.Parameter(torch.zeros(config.vocab_size, config.d_embedding))
 
-    def forward(self, context: Tensor, length: int) -> Tensor:
-        """Embed the last `length` bytes of `context` [T, B] as [L, B, D]. `context` is -1 before a text starts."""
-        u = F.embedding(context[-length:], self.bytes)
-        if self.tables:
-            ngrams = self.sum_tables([table.lookup_rows(context, length) for table in self.tables])
-            u[:, :, : ngrams.shape[2]] += ngrams
-        # For the CPU's C++ kernels, the channels are outermost in memory. Later layers keep that order.
-        return to_feature_major(u) if has_kernels(u) else u
-
-    def sum_tables(self, rows: list[Tensor]) -> Tensor:
-        """Add up the `rows` [L, B] of each table. The result has only the first channels, which the tables cover."""
-        num_channels = max(table.channels.stop for table in self.tables)
-        ngrams = self.bytes.new_zeros(*rows[0].shape, num_channels)
-        for table, table_rows in zip(self.tables, rows, strict=True):
-            ngrams[:, :, table.channels] += F.embedding(table_rows, self.ngrams[table.key])
-        return ngrams
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Embed `tokens` [L, B] as [L, B, D]."""
+        u = F.embedding(tokens, self.weight)
+        if has_kernels(u):  # For the CPU's C++ kernels, the channels are outermost in memory. Later layers keep that.
+            u = to_feature_major(u)
+        return concat_features(*[u] * self.num_repeats)
 
 
 class Block(nn.Module):
@@ -121,24 +112,26 @@ class Block(nn.Module):
 
 
 class Head(nn.Module):
-    """The output layer. It reads the residual stream as a block does, and has one dense matrix."""
+    """The output layer. It folds the residual stream to its own width, reads it as a block does, and is dense."""
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.config = config
-        self.conv = CausalConv(config.d_model, config.conv_size)
-        self.input = _make_neurons(config, config.d_model)
+        self.conv = CausalConv(config.d_embedding, config.conv_size)
+        self.input = _make_neurons(config, config.d_embedding)
         self.w_out = _make_linear(config.layout.matrices["head.w_out.weight"])
 
     def initial_state(self, batch_size: int) -> LayerState:
         return {"conv": self.conv.initial_state(batch_size), "input": self.input.initial_state(batch_size)}
 
     def forward(self, u: Tensor, state: LayerState) -> tuple[Tensor, LayerState]:
-        """Turn the residual stream `u` [L, B, D] into time-major logits [L, B, 256], with the dtype of `u`."""
+        """Turn the residual stream `u` [L, B, D] into time-major logits [L, B, V], with the dtype of `u`."""
         state = dict(state)
-        x, state["conv"] = self.conv(_norm(self.config, u), state["conv"])
+        folded = reduce(torch.add, split_features(u, self.config.embedding_divisor))
+        x, state["conv"] = self.conv(_norm(self.config, folded), state["conv"])
         a, state["input"] = self.input(x, state["input"])
-        return to_time_major(self.w_out(a)).to(u.dtype), state
+        # The product keeps its input's memory format. Changing that is cheaper for the events than for the logits.
+        return self.w_out(to_time_major(a)).to(u.dtype), state
 
 
 def _norm(config: ModelConfig, x: Tensor) -> Tensor:

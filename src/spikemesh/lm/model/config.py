@@ -2,13 +2,13 @@
 
 With u as the residual stream, the model computes for each token:
 
-    u = embedding of the byte + embeddings of the n-grams, the word and the column that end in it
+    u = embedding of the token, repeated to fill the stream
     each block:
         a    = LIF(conv(norm(u)))
         x, g = W_in a
         h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
         u    = u + W_out h
-    logits = W_head LIF(conv(norm(u))) + copy head
+    logits = copy_head(W_head LIF(conv(norm(fold(u)))))
 
 `norm` is an RMS norm without weights, and `conv` is a causal convolution per channel. Each LIF is a *population*
 (layer) of neurons, whose outputs are *events*: spikes of an integer size. Every matrix multiplies only events, because
@@ -17,10 +17,13 @@ gate is that of SwiGLU (Shazeer 2020).
 
 A block's matrices are block-sparse: a fixed permutation of the inputs (the *shuffle*), and then a block-diagonal matrix
 with 1 / `density` groups. The *fast weights* are an associative memory that every token updates. The *copy head* raises
-the logits of bytes that followed earlier occurrences of the latest bytes.
+the logits of the document's recent tokens, above all of those that followed an earlier occurrence of the latest ones.
 
-The gate, the norms, the extra embeddings, the fast weights and the copy head can be turned off. With `max_event = 1`,
-that leaves a network of binary LIF neurons.
+The embedding and the output layer grow with the vocabulary, so they may be narrower than the stream. `fold` then cuts
+the stream into parts of their width, and adds these up.
+
+The gate, the norms, the fast weights and the copy head can be turned off. With `max_event = 1`, that leaves a network
+of binary LIF neurons.
 """
 
 from __future__ import annotations
@@ -35,9 +38,9 @@ from msgspec import Meta
 from spikemesh.errors import UnsupportedFormat
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.lif import MAX_EVENT
-from spikemesh.kernels.spiking.ngrams import LINE, WORD, context_length
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model.layout import EMBEDDING, VOCAB_SIZE, Matrix, ModelLayout, NgramTable, Role
+from spikemesh.lm.model.layout import EMBEDDING, Matrix, ModelLayout, Role
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, MAX_VOCAB_SIZE, Tokenizer, parse_tokenizer
 from spikemesh.utils.config import BaseConfig
 
 MAX_PARAMETERS = 1 << 31
@@ -45,20 +48,30 @@ MAX_PARAMETERS = 1 << 31
 MAX_COPY_LENGTH = 255
 DENSITIES = 1, 0.5, 0.25, 0.125, 0.0625, 0.03125
 """The supported densities. The number of groups must divide the 32 neurons of a fast-weight head."""
-MAX_COLUMN = 127
-"""Each position in a line up to this one has its own embedding. Later positions share the last one."""
-COLUMN_DIM = 8
-"""The width of the embedding of a position in a line."""
+MAX_MERGES_CHARS = 350_000
+"""Room for the merges of the largest vocabulary, in base64."""
 
 
 class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
-    """The architecture and size of a model: the `[model]` section of a preset.
+    """The architecture, size and tokenizer of a model: the `[model]` section of a preset.
 
     A config can come from an untrusted peer or file, and it decides how much memory is allocated. Every field therefore
     has bounds. The constructor raises `ValueError` if a value is out of bounds, or if values contradict each other.
     """
 
+    vocab_size: Annotated[
+        int,
+        Meta(ge=BYTE_VOCAB_SIZE, le=MAX_VOCAB_SIZE, description="Number of tokens. With 257, the model reads bytes."),
+    ] = BYTE_VOCAB_SIZE
+    merges: Annotated[
+        str, Meta(max_length=MAX_MERGES_CHARS, description="The tokenizer, in base64. If empty, `init` learns one.")
+    ] = ""
+    """See `Tokenizer.to_base64`. If the merges do not fill the vocabulary, its last IDs are never used."""
+
     d_model: Annotated[int, Meta(ge=1, le=1 << 14, description="Width of the residual stream.")] = 512
+    embedding_divisor: Annotated[
+        int, Meta(ge=1, le=64, description="The embedding and the output layer are d_model / this value wide.")
+    ] = 1
     d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block, besides the fast weights.")] = (
         1024
     )
@@ -83,20 +96,15 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         float, Meta(ge=1e-3, le=1e3, description="Sharpness of the surrogate gradient of a spike. Larger is narrower.")
     ] = 2.0
 
-    ngram_order: Annotated[int, Meta(ge=1, le=32, description="Longest byte n-gram to embed. 1 disables n-grams.")] = 3
-    word_embedding: Annotated[bool, Meta(description="Embed the letters of the current word so far.")] = True
-    ngram_rows: Annotated[int, Meta(ge=1, le=1 << 24, description="Rows in each hashed n-gram or word table.")] = 1024
-    ngram_dim: Annotated[int, Meta(ge=1, description="Width of the n-gram and word embeddings.")] = 32
-    column_embedding: Annotated[bool, Meta(description="Embed the position within the current line.")] = False
     fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Heads of associative memory per block.")] = 0
     copy_length: Annotated[
         int,
         Meta(
             ge=0,
             le=MAX_COPY_LENGTH,
-            description="Copy from earlier text that matches up to this many of the latest bytes. 0 disables.",
+            description="Copy from earlier text that matches up to this many of the latest tokens. 0 disables.",
         ),
-    ] = 16
+    ] = 8
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -113,19 +121,29 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
             )
 
     def _check_sizes(self) -> None:
-        min_d_model = max((table.channels.stop for table in self.tables), default=1)
-        if self.d_model < min_d_model:
+        if self.d_model % self.embedding_divisor:
             raise ValueError(
-                f"d_model must be at least {min_d_model} to hold the embeddings; raise it, reduce ngram_dim or turn "
-                "off column_embedding"
+                f"d_model must be a multiple of embedding_divisor, got {self.d_model} and {self.embedding_divisor}"
             )
+        if len(self.tokenizer) > self.vocab_size:
+            raise ValueError(f"the tokenizer has {len(self.tokenizer)} tokens, but vocab_size is {self.vocab_size}")
         if self.layout.num_parameters > MAX_PARAMETERS:
             raise ValueError(f"the model has {self.layout.num_parameters} parameters, more than {MAX_PARAMETERS}")
 
     @property
     def architecture(self) -> tuple[object, ...]:
         """What determines the model's output besides its dense tensors. Shuffles and initialization do not."""
-        return self.layout.tensor_shapes, self.tables, self.max_event, self.gate, self.norm
+        return self.layout.tensor_shapes, self.merges, self.max_event, self.gate, self.norm
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """Converts between text and this model's tokens."""
+        return parse_tokenizer(self.merges)
+
+    @property
+    def d_embedding(self) -> int:
+        """The width of the embedding, and the number of neurons in the output layer."""
+        return self.d_model // self.embedding_divisor
 
     @property
     def num_groups(self) -> int:
@@ -137,26 +155,10 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         """The size of a block's hidden population, including the neurons that the fast weights drive."""
         return self.d_ff + HEAD_DIM * self.fast_weight_heads
 
-    @cached_property
-    def tables(self) -> tuple[NgramTable, ...]:
-        """The embedding tables other than that of the bytes."""
-        tables = []
-        if self.column_embedding:
-            columns = NgramTable(order=LINE, num_rows=MAX_COLUMN + 1, width=COLUMN_DIM, first_channel=self.ngram_dim)
-            tables.append(columns)
-        if self.word_embedding:
-            tables.append(NgramTable(order=WORD, num_rows=self.ngram_rows, width=self.ngram_dim))
-        for order in range(2, self.ngram_order + 1):
-            tables.append(NgramTable(order=order, num_rows=self.ngram_rows, width=self.ngram_dim))
-        return tuple(tables)
-
     @property
     def history_length(self) -> int:
-        """How many previous tokens the tables and the copy head read."""
-        lengths = [context_length(table.order, table.num_rows) for table in self.tables]
-        if self.copy_length:
-            lengths.append(COPY_WINDOW + self.copy_length)
-        return max(lengths, default=1) - 1
+        """How many previous tokens the copy head reads."""
+        return COPY_WINDOW + self.copy_length - 1 if self.copy_length else 0
 
     @cached_property
     def layout(self) -> ModelLayout:
@@ -166,25 +168,23 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         for block in blocks:
             populations[f"{block}.input"] = self.d_model
             populations[f"{block}.hidden"] = self.num_hidden
-        populations["head.input"] = self.d_model
+        populations["head.input"] = self.d_embedding
         matrices = self._list_matrices(blocks)
 
-        shapes: dict[str, tuple[int, ...]] = {EMBEDDING: (VOCAB_SIZE, self.d_model)}
-        shapes |= {table.name: (table.num_rows, table.width) for table in self.tables}
-        table_names = frozenset(shapes)
-        shapes |= {f"{layer}.conv.weight": (self.d_model, self.conv_size) for layer in (*blocks, "head")}
+        shapes: dict[str, tuple[int, ...]] = {EMBEDDING: (self.vocab_size, self.d_embedding)}
+        shapes |= {f"{block}.conv.weight": (self.d_model, self.conv_size) for block in blocks}
+        shapes["head.conv.weight"] = (self.d_embedding, self.conv_size)
         shapes |= {f"{name}.leak_logit": (size,) for name, size in populations.items()}
         shapes |= {f"{name}.threshold": (size,) for name, size in populations.items()}
         shapes |= {name: (matrix.num_outputs, matrix.num_inputs) for name, matrix in matrices.items()}
         if self.copy_length:
-            shapes["copy_head.match_logit"] = (self.copy_length,)
-            shapes |= dict.fromkeys(("copy_head.decay_logit", "copy_head.prior", "copy_head.gain"), (1,))
+            shapes["copy_head.match_logit"] = (self.copy_length + 1,)
+            shapes |= dict.fromkeys(("copy_head.decay_logit", "copy_head.gain", "copy_head.damping"), (1,))
         return ModelLayout(
             shuffle_seed=self.shuffle_seed,
             populations=populations,
             matrices=matrices,
             tensor_shapes=shapes,
-            table_names=table_names,
         )
 
     def _list_matrices(self, blocks: list[str]) -> dict[str, Matrix]:
@@ -214,7 +214,7 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
                 num_groups=self.num_groups,
             )
         matrices["head.w_out.weight"] = Matrix(
-            role=Role.HEAD, source="head.input", num_inputs=self.d_model, num_outputs=VOCAB_SIZE, num_groups=1
+            role=Role.HEAD, source="head.input", num_inputs=self.d_embedding, num_outputs=self.vocab_size, num_groups=1
         )
         return matrices
 

@@ -21,13 +21,10 @@ from torch import Tensor
 
 from spikemesh.lm.layers import LIF
 from spikemesh.lm.layers.functional import call_with_recomputation
-from spikemesh.lm.layers.fused.copy_head import fused_copy_head
 from spikemesh.lm.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.lm.layers.fused.neurons import Neurons, read_currents, read_stream
-from spikemesh.lm.layers.fused.ngrams import fused_lookup_rows
 from spikemesh.lm.layers.fused.products import Weight, cast_weight, project
 from spikemesh.lm.model.blocks import Block, Head, LayerState
-from spikemesh.lm.model.layout import VOCAB_SIZE
 from spikemesh.lm.model.module import ModelState, SpikingLM
 
 
@@ -50,21 +47,22 @@ class FusedModel:
     """
 
     def __init__(self, model: SpikingLM, dtype: torch.dtype) -> None:
+        self.config = model.config
         self.device = model.device
         self.initial_state = model.initial_state
         self._model = model
-        self._bytes = cast_weight(model.embedding.bytes.unsqueeze(0), dtype)
+        self._dtype = dtype
         self._blocks = [_FusedBlock(cast("Block", block), dtype) for block in model.blocks]
         self._w_head = cast_weight(model.head.w_out.weight, dtype, is_token_major=True)
 
     def __call__(self, tokens: Tensor, state: ModelState | None = None) -> tuple[Tensor, ModelState]:
-        """Compute `SpikingLM.forward`, for text that the model has not generated itself."""
+        """Compute `SpikingLM.forward`."""
         model = self._model
         batch_size, length = tokens.shape
         previous = model.initial_state(batch_size) if state is None else state
         context = torch.cat([previous.last_tokens, tokens.T])
 
-        stream = self._embed(context, length)
+        stream = self._embed(tokens.T)
         layers = []
         for block, block_state in zip(self._blocks, previous.layers[:-1], strict=True):
             if model.activation_checkpointing:
@@ -74,28 +72,25 @@ class FusedModel:
             layers.append(block_state)
 
         head_state = dict(previous.layers[-1])
-        unshuffled = torch.arange(model.config.d_model, device=self.device)
-        _, events = _read_stream(model.head, stream, unshuffled, head_state)
+        unshuffled = torch.arange(model.config.d_embedding, device=self.device)
+        _, events = _read_stream(model.head, self._fold(stream), unshuffled, head_state)
         (logits,) = project(events, self._w_head)
-        logits = logits.view(length, batch_size, VOCAB_SIZE).float()
+        logits = logits.view(length, batch_size, -1).float()
         if model.copy_head is not None:
             # A new text has nothing to copy before its start, so the padding need not be searched.
             searched = tokens.T if state is None else context
-            logits = logits + fused_copy_head(searched, length, *model.copy_head.compute_factors(len(searched)))
+            logits = model.copy_head(logits, searched)
         return logits.transpose(0, 1), ModelState(context[length:], (*layers, head_state))
 
-    def _embed(self, context: Tensor, length: int) -> _Stream:
-        """Embed the bytes by a one-hot product, whose result is feature-major and whose gradient needs no scatter."""
+    def _embed(self, tokens: Tensor) -> _Stream:
         embedding = self._model.embedding
-        all_bytes = torch.arange(VOCAB_SIZE, device=self.device).view(-1, 1, 1)
-        one_hot = (context[-length:].contiguous() == all_bytes).to(self._bytes.blocks.dtype)
-        (branch,) = project(one_hot, self._bytes)
-        if not embedding.tables:
-            return _Stream(torch.zeros_like(branch, dtype=torch.float32), branch)
-        rows = [fused_lookup_rows(table.order, table.num_rows, context, length=length) for table in embedding.tables]
-        ngrams = embedding.sum_tables(rows).permute(2, 0, 1)
-        u = F.pad(ngrams, (0, 0, 0, 0, 0, len(branch) - len(ngrams)))
-        return _Stream(u.contiguous(), branch)
+        rows = F.embedding(tokens, embedding.weight).permute(2, 0, 1)
+        u = rows.repeat(embedding.num_repeats, 1, 1)
+        return _Stream(u, torch.zeros_like(u, dtype=self._dtype))
+
+    def _fold(self, stream: _Stream) -> _Stream:
+        u, branch = (part.unflatten(0, (self.config.embedding_divisor, -1)).sum(0) for part in stream)
+        return _Stream(u, branch)
 
 
 class _FusedBlock:

@@ -21,16 +21,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, NUM_KEYS
-from spikemesh.kernels.spiking.ngrams import LINE, WORD, lookup_rows
 from spikemesh.lm.layers.conv import causal_conv
-from spikemesh.lm.layers.copy_head import compute_copy_logits
+from spikemesh.lm.layers.copy_head import compute_copy_head
 from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
 from spikemesh.lm.layers.functional import lif
 from spikemesh.lm.layers.fused.check import Case, draw, explain_missing_triton, find_problem
 from spikemesh.lm.layers.fused.copy_head import fused_copy_head
 from spikemesh.lm.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.lm.layers.fused.neurons import MAX_TAPS, Neurons, read_currents, read_stream
-from spikemesh.lm.layers.fused.ngrams import fused_lookup_rows
 from spikemesh.lm.layers.norm import rms_norm
 from spikemesh.lm.model.config import ModelConfig
 
@@ -172,4 +170,4 @@ def _fused_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor)
 
 
 def _plain_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor) -> list[Tensor]:
-    return [compute_copy_logits(text, length, 0, F.pad(weight, (1, 0)), *others)]
+    return [compute_copy_head(text, length, 0, F.pad(weight, (1, 0)), *others)]

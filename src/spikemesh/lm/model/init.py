@@ -38,8 +38,6 @@ from spikemesh.lm.model.weights import Floats, ModelWeights
 
 Tokens = npt.NDArray[np.int64]
 
-NGRAM_STD = 0.5
-"""Initial standard deviation of the n-gram tables. The byte embedding starts with 1."""
 TAP_STD = 0.5
 """Initial standard deviation of a convolution's taps, relative to the one main tap of each channel."""
 STREAM_STD = 0.5
@@ -57,7 +55,7 @@ BISECTION_STEPS = 12
 THRESHOLD_RANGE = 3.0
 """Thresholds are searched within this many standard deviations of a neuron's mean current."""
 MIN_STD = 0.1
-"""Stands in for the spread of a signal that barely varies, as on a sample that repeats one byte."""
+"""Stands in for the spread of a signal that barely varies, as on a sample that repeats one token."""
 DEFAULT_WINDOW = StdpWindow()
 
 
@@ -68,7 +66,7 @@ def initialize(
 
     Args:
         config: The model's architecture.
-        tokens: A few thousand bytes of training text [B, L] to calibrate on.
+        tokens: A few thousand tokens of training text [B, L] to calibrate on.
         seed: Seed of the weights. The shuffles use `shuffle_seed` from the config.
         window: How STDP changes a weight as a function of spike timing. None skips the balancing.
 
@@ -121,12 +119,9 @@ class _Initializer:
 
     @torch.no_grad()
     def init_embedding(self, embedding: Embedding, tokens: Tokens) -> Tensor:
-        """Fill in the tables, and return the residual stream of `tokens`."""
-        self._fill_normal(embedding.bytes, 1.0)
-        for table in embedding.ngrams.values():
-            self._fill_normal(table, NGRAM_STD)
-        context = np.pad(tokens.T.astype(np.int64), ((self.config.history_length, 0), (0, 0)), constant_values=-1)
-        u: Tensor = embedding(torch.from_numpy(context), tokens.shape[1])
+        """Fill in the embedding, and return the residual stream of `tokens`."""
+        self._fill_normal(embedding.weight, 1.0)
+        u: Tensor = embedding(torch.from_numpy(tokens.T.astype(np.int64)))
         return u
 
     @torch.no_grad()

@@ -16,19 +16,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.kernels.spiking.ngrams import LINE, WORD, lookup_rows
 from spikemesh.lm.layers.connectivity import sample_permutation
 from spikemesh.utils.coordinates import TensorSpec
 
-VOCAB_SIZE = 256
-"""Tokens are bytes."""
-EMBEDDING = "embedding.bytes"
-"""The name of the byte embedding [256, d_model]."""
+EMBEDDING = "embedding.weight"
+"""The name of the token embedding [vocab_size, d_embedding]."""
 
 
 class Role(Enum):
@@ -74,42 +71,6 @@ class BlockIndices(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class NgramTable:
-    """An embedding table [num_rows, width] that is added to some channels of the residual stream.
-
-    The row is chosen by a hash of the last `order` bytes, so different n-grams can share a row. `order` can also be one
-    of two special values. `WORD` hashes the letters of the current word, and `LINE` uses the position within the
-    current line of text.
-    """
-
-    order: int
-    num_rows: int
-    width: int
-    first_channel: int = 0
-    """The first channel of the residual stream that the table is added to."""
-
-    @property
-    def key(self) -> str:
-        """The last part of the tensor's name: `word`, `line` or the order."""
-        return {WORD: "word", LINE: "line"}.get(self.order, str(self.order))
-
-    @property
-    def name(self) -> str:
-        return f"embedding.ngrams.{self.key}"
-
-    @property
-    def channels(self) -> slice:
-        return slice(self.first_channel, self.first_channel + self.width)
-
-    def lookup_rows(self, context: Any, length: int) -> Any:
-        """Return the table row to use for each of the last `length` tokens of `context`, as [length, batch].
-
-        `context` is a NumPy array or a tensor of bytes [tokens, batch].
-        """
-        return lookup_rows(self.order, self.num_rows, context, length=length)
-
-
-@dataclass(frozen=True, kw_only=True)
 class ModelLayout:
     """The tensors of a model, without their values. `ModelConfig.layout` creates it."""
 
@@ -120,8 +81,6 @@ class ModelLayout:
     """The weight matrices by tensor name, in execution order."""
     tensor_shapes: Mapping[str, tuple[int, ...]]
     """The dense shape of every tensor, by name. A matrix is [outputs, inputs]."""
-    table_names: frozenset[str]
-    """The names of the lookup tables: the byte embedding and the n-gram tables."""
 
     @cached_property
     def compact_shapes(self) -> Mapping[str, tuple[int, ...]]:

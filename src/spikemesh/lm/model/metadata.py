@@ -12,7 +12,8 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.model.config import ModelConfig, parse_model_config
 
 MODEL_KEY = "spikemesh.model"
-MAX_CONFIG_BYTES = 1 << 16
+MAX_CONFIG_BYTES = 1 << 19
+"""Most of a config is its tokenizer."""
 
 
 def build_model_metadata(config: ModelConfig) -> dict[str, str]:

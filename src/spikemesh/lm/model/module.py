@@ -1,11 +1,10 @@
-"""A byte-level spiking language model with one time step per token. `config.py` has the equations.
+"""A spiking language model with one time step per token. `config.py` has the equations.
 
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
 construction. The state holds the membrane potentials, the latest inputs of the convolutions, the fast weights (an
-associative memory), and a window of recent bytes. The n-gram embeddings read that window, and so does the *copy head*,
-which raises the logits of bytes that followed earlier occurrences of the latest bytes.
+associative memory), and a window of recent tokens, whose logits the *copy head* raises.
 
-Shapes: B batch, L tokens.
+Shapes: B batch, L tokens, V vocabulary.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ from spikemesh.lm.model.file_format import read_model_file, save_weights
 from spikemesh.lm.model.state_dict import add_shuffle_seed, convert_state_dict
 from spikemesh.lm.model.weights import ModelWeights
 from spikemesh.lm.pretrained import find_model
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files.capacity import require_memory
 
@@ -38,21 +38,16 @@ class ModelState:
     """The recurrent state that carries a text from one `forward` call to the next. Its size is fixed."""
 
     last_tokens: Tensor
-    """The most recent tokens [history_length, B], padded with -1 before the start of the text."""
+    """The most recent tokens [history_length, B], padded with the end-of-text token before the start of the text."""
     layers: tuple[LayerState, ...] = ()
     """The state of each block, and then that of the output layer."""
-    num_generated: int = 0
-    """How many of the latest tokens the model generated itself. The copy head avoids copying from these tokens.
-
-    The caller sets this count before each `forward` call. It must already cover the tokens passed to that call.
-    """
 
     def reset_rows(self, rows: Tensor) -> ModelState:
         """Return a copy in which the batch rows selected by the boolean mask `rows` [B] have their initial state."""
 
         def reset(tensors: list[Tensor], batch_axis: int) -> Tensor:
             (values,) = tensors
-            fill = -1 if values is self.last_tokens else 0
+            fill = END_OF_TEXT if values is self.last_tokens else 0
             return values.masked_fill(rows.view(-1, *[1] * (values.ndim - batch_axis - 1)), fill)
 
         return _combine_states([self], reset)
@@ -80,7 +75,7 @@ def _combine_states(states: Sequence[ModelState], combine: Callable[[list[Tensor
 
 
 class SpikingLM(nn.Module):
-    """A spiking language model over bytes.
+    """A spiking language model. `config.tokenizer` converts between text and its tokens.
 
     The constructor leaves the matrices at zero. Use `initialize` or `from_pretrained` to get a usable model.
 
@@ -169,23 +164,23 @@ class SpikingLM(nn.Module):
 
     @property
     def device(self) -> torch.device:
-        return self.embedding.bytes.device
+        return self.embedding.weight.device
 
     def initial_state(self, batch_size: int) -> ModelState:
         """Return the state before the first token."""
-        last_tokens = torch.full((self.config.history_length, batch_size), -1, device=self.device)
+        last_tokens = torch.full((self.config.history_length, batch_size), END_OF_TEXT, device=self.device)
         layers = [cast("Block", block).initial_state(batch_size) for block in self.blocks]
         return ModelState(last_tokens, (*layers, self.head.initial_state(batch_size)))
 
     def forward(self, tokens: Tensor, state: ModelState | None = None) -> tuple[Tensor, ModelState]:
-        """Predict the next byte at every position.
+        """Predict the next token at every position.
 
         Args:
-            tokens: Bytes as int64 [B, L].
+            tokens: Tokens as int64 [B, L]. A document starts with the end-of-text token, 256.
             state: The state from the previous call, to continue the same texts. None starts new texts.
 
         Returns:
-            The logits [B, L, 256] and the state after the last token.
+            The logits [B, L, V] and the state after the last token.
 
         Raises:
             ValueError: `tokens` is empty or does not have two axes.
@@ -196,7 +191,7 @@ class SpikingLM(nn.Module):
         previous = self.initial_state(batch_size) if state is None else state
         context = torch.cat([previous.last_tokens, tokens.T])
 
-        u = self.embedding(context, length)
+        u = self.embedding(tokens.T)
         layers = []
         for block, block_state in zip(self.blocks, previous.layers[:-1], strict=True):
             if self.activation_checkpointing:
@@ -207,6 +202,6 @@ class SpikingLM(nn.Module):
         logits, head_state = self.head(u, previous.layers[-1])
         if self.copy_head is not None:
             # A new text has nothing to copy before its start, so the padding need not be searched.
-            logits = logits + self.copy_head(tokens.T if state is None else context, length, previous.num_generated)
+            logits = self.copy_head(logits, tokens.T if state is None else context)
 
-        return logits.transpose(0, 1), ModelState(context[length:], (*layers, head_state), previous.num_generated)
+        return logits.transpose(0, 1), ModelState(context[length:], (*layers, head_state))

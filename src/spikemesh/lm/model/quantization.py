@@ -4,7 +4,7 @@
 |------------------------------------------------|--------|--------|---------------|
 | `w_in` and `w_out` of a block                  | 8 bits | 4 bits | output        |
 | `w_memory` and `head.w_out`                    | 8 bits | 8 bits | output        |
-| embedding or n-gram table [rows, width]        | 8 bits | 8 bits | row           |
+| the embedding [tokens, width]                  | 8 bits | 8 bits | row           |
 
 All other tensors are small and stay float32. The functions do not need torch. They take a block-sparse matrix in its
 *compact* form [groups, inputs per group, outputs per group], whose scales are [groups, outputs per group]. Two 4-bit
@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.spiking.quantization import QuantizedTensor, WeightDType, quantize_blocks, quantize_rows
-from spikemesh.lm.model.layout import ModelLayout, Role
+from spikemesh.lm.model.layout import EMBEDDING, ModelLayout, Role
 
 __all__ = [
     "SCALE_SUFFIX",
@@ -50,7 +50,7 @@ def get_weight_dtype(layout: ModelLayout, name: str, weight_format: WeightFormat
     if weight_format not in get_args(WeightFormat):
         raise ValueError(f"the weight format must be one of {', '.join(get_args(WeightFormat))}, got {weight_format!r}")
     dtype = WeightDType[weight_format.upper()]
-    if name in layout.table_names:  # The types are ordered from FLOAT to INT4, so `min` keeps at least 8 bits.
+    if name == EMBEDDING:  # The types are ordered from FLOAT to INT4, so `min` keeps at least 8 bits.
         return min(dtype, WeightDType.INT8)
     matrix = layout.matrices.get(name)
     if matrix is None:

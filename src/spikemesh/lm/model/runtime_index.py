@@ -2,8 +2,9 @@
 
 A *shuffle* is the fixed permutation of a block-sparse matrix's inputs, and a *compact* file stores only the blocks.
 
-The index is the first tensor of a compact file. It is a sequence of 32-bit words: the config, and then each tensor's
-offset and each shuffle, in the order in which `runtime/spikemesh.c` loads them. docs/design/model-file.md specifies it.
+The index is the first tensor of a compact file. It is a sequence of 32-bit words: the config, the tokenizer, and then
+each tensor's offset and each shuffle, in the order in which `runtime/spikemesh.c` loads them. docs/design/model-file.md
+specifies it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 INDEX_NAME = "_index"
 """Files list tensors by falling element size and then by name, so this name and the dtype int64 put it first."""
 MAGIC = int.from_bytes(b"spik", "little")
-VERSION = 1
+VERSION = 2
 
 
 def get_file_shapes(config: ModelConfig, weight_format: WeightFormat) -> StoredShapes:
@@ -31,7 +32,7 @@ def get_file_shapes(config: ModelConfig, weight_format: WeightFormat) -> StoredS
     shapes = get_stored_shapes(config.layout, weight_format)
     num_shuffled = sum(entry.num_inputs for entry in _iter_entries(config) if isinstance(entry, Matrix))
     # An offset takes two words, and two words make one int64.
-    num_words = len(_list_settings(config, weight_format)) + num_shuffled + 2 * len(shapes)
+    num_words = len(_build_header(config, weight_format)) + num_shuffled + 2 * len(shapes)
     shapes[INDEX_NAME] = np.dtype(np.int64), ((num_words + 1) // 2,)
     shapes[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()
     return shapes
@@ -48,7 +49,7 @@ def plan_compact_file(
 
 def build_index(config: ModelConfig, weight_format: WeightFormat, offsets: Mapping[str, int]) -> npt.NDArray[np.int64]:
     """Return the index of a file whose arrays start at `offsets`, which count bytes from the start of the index."""
-    words = [np.array(_list_settings(config, weight_format), "<u4")]
+    words = [_build_header(config, weight_format)]
     for entry in _iter_entries(config):
         if isinstance(entry, Matrix):
             words.append(config.layout.get_permutation(entry).astype("<u4"))
@@ -59,11 +60,15 @@ def build_index(config: ModelConfig, weight_format: WeightFormat, offsets: Mappi
     return np.pad(index, (0, len(index) % 2)).view("<i8")
 
 
-def _list_settings(config: ModelConfig, weight_format: WeightFormat) -> list[int]:
-    return [
+def _build_header(config: ModelConfig, weight_format: WeightFormat) -> npt.NDArray[np.uint32]:
+    """Return the words of the config and the tokenizer."""
+    tokenizer = config.tokenizer
+    settings = [
         MAGIC,
         VERSION,
         get_args(WeightFormat).index(weight_format),
+        config.vocab_size,
+        config.d_embedding,
         config.d_model,
         config.d_ff,
         config.num_layers,
@@ -72,21 +77,17 @@ def _list_settings(config: ModelConfig, weight_format: WeightFormat) -> list[int
         config.max_event,
         config.gate,
         config.norm,
-        config.ngram_order,
-        config.word_embedding,
-        config.ngram_rows,
-        min(config.ngram_dim, config.d_model),  # It can be larger only if no table uses it.
-        config.column_embedding,
         config.fast_weight_heads,
         config.copy_length,
+        len(tokenizer.merges),
     ]
+    return np.concatenate([settings, tokenizer.packed_merges, tokenizer.merge_order]).astype("<u4")
 
 
 def _iter_entries(config: ModelConfig) -> Iterator[str | Matrix]:
     """Yield the name of each tensor. A `Matrix` stands for the shuffle of its inputs."""
     matrices = config.layout.matrices
     yield EMBEDDING
-    yield from (table.name for table in config.tables)
     for index in range(config.num_layers):
         block = f"blocks.{index}"
         yield from (f"{block}.conv.weight", f"{block}.input.leak_logit", f"{block}.input.threshold")
@@ -99,4 +100,4 @@ def _iter_entries(config: ModelConfig) -> Iterator[str | Matrix]:
         yield f"{block}.w_out.weight"
     yield from ("head.conv.weight", "head.input.leak_logit", "head.input.threshold", "head.w_out.weight")
     if config.copy_length:
-        yield from (f"copy_head.{name}" for name in ("match_logit", "decay_logit", "prior", "gain"))
+        yield from (f"copy_head.{name}" for name in ("match_logit", "decay_logit", "gain", "damping"))

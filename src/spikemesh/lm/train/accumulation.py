@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
 from spikemesh.lm.train.device import DevicePlan
-from spikemesh.lm.train.step import next_byte_loss, tbptt_loss
+from spikemesh.lm.train.step import next_token_loss, upload
 
 INITIAL_LOSS_SCALE = 2.0**16
 LOSS_SCALE_GROWTH_STEPS = 2000
@@ -42,7 +42,7 @@ class Batch(NamedTuple):
 
     Attributes:
         tokens: The sequences [B, L + 1].
-        resets: Where each row's neuron state is reset [B, L], or None if no state is carried between steps.
+        resets: The rows [B] whose neuron state is reset first, or None if no state is carried between steps.
         state: The neuron state to continue from, or None for the initial state.
     """
 
@@ -55,10 +55,12 @@ class Batch(NamedTuple):
         return Batch(self.tokens[rows], resets, None if self.state is None else self.state.select_rows(rows))
 
     def compute_loss(self, model: SpikingLM | FusedModel) -> tuple[Tensor, ModelState | None]:
-        """Return the mean next-byte loss in nats, and the state to carry to a later step, if any."""
+        """Return the mean loss in nats per token, and the state to carry to a later step, if any."""
         if self.resets is None:
-            return next_byte_loss(model, self.tokens), None
-        return tbptt_loss(model, self.tokens, self.resets, self.state)
+            loss, _ = next_token_loss(model, self.tokens)
+            return loss, None
+        state = self.state and self.state.reset_rows(upload(self.resets, model.device))
+        return next_token_loss(model, self.tokens, state)
 
 
 def accumulate_gradients(

@@ -14,6 +14,7 @@ from torch.optim.adamw import adamw
 
 from spikemesh.diloco.outer.optimizer import State, check_state
 from spikemesh.lm.model import ModelConfig, Role, SpikingLM
+from spikemesh.lm.model.layout import EMBEDDING
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import select_quantized
 from spikemesh.lm.train.quantized_moments import QuantizedMoments
@@ -75,9 +76,9 @@ class AdamW:
     def floor_head_moments(self) -> None:
         """Raise each second moment of the output head to at least the mean of all of them.
 
-        Adam takes full-size steps even against a byte that this worker's text lacks, although that gradient is tiny.
-        When updates are merged, workers without a byte would thus outvote the one that needs it. A larger second moment
-        shrinks those steps. Decision 060 has the experiments.
+        Adam takes full-size steps even against a token that this worker's text lacks, although that gradient is tiny.
+        When updates are merged, workers without a token would thus outvote the one that needs it. A larger second
+        moment shrinks those steps. Decision 060 has the experiments.
         """
         moments = self.exp_avg_sq[HEAD_NAME]
         moments.clamp_(min=moments.mean())
@@ -168,7 +169,7 @@ class _ParamGroup(NamedTuple):
 def _get_param_group(name: str, config: ModelConfig, train_config: TrainConfig) -> _ParamGroup:
     """Return the learning-rate multiplier and the weight decay of the parameter `name`. Only matrices decay."""
     layout = config.layout
-    if name in layout.table_names:
+    if name == EMBEDDING:
         return _ParamGroup(train_config.embedding_lr_mult, 0.0)
     if name not in layout.matrices:
         return _ParamGroup(1.0, 0.0)

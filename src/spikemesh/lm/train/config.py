@@ -24,7 +24,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     inner_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="AdamW steps per round.")] = 20
     """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
-    seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Bytes per sequence.")] = 128
+    seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
     tbptt_sequences: Annotated[
         int, Meta(ge=1, le=1 << 16, description="Consecutive sequences to read before the neuron state is reset.")
     ] = 1
@@ -39,7 +39,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     Other matrices use the learning rate times `lr_base_fan_in / fan-in`. A step then changes a neuron's input by about
     the same amount at any fan-in (muP, Yang et al. 2021).
     """
-    embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of all embeddings.")] = 2.0
+    embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the embedding.")] = 2.0
     head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
     depth_lr_exponent: Annotated[
         float, Meta(ge=0, le=2, description="Divide the LR of each block's output matrix by num_layers ** this value.")

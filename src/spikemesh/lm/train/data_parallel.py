@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.data.documents import Text
+from spikemesh.lm.data.batches import TokenizedText
 from spikemesh.lm.model import ModelConfig, SpikingLM, parse_model_config
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.agreement import check_device
@@ -108,7 +108,7 @@ def follow(ranks: Ranks) -> None:
             with _share_errors(ranks):
                 model, runner = _build(ranks, message)
         elif isinstance(message, _Step):
-            runner.backward(model, message.step)
+            runner.follow_step(model, message.step)
         else:
             runner.reset()
 
@@ -129,7 +129,7 @@ def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
     check_device(config, train_config, plan)
     with explain_out_of_memory():
         model = SpikingLM(config).to(plan.device)
-    no_text = np.empty(0, np.uint8)
+    no_text = TokenizedText(np.empty(0, np.uint8), config.tokenizer)
     return model, DataParallelRunner(ranks, no_text, train_config, seed=0, accumulator=GradientAccumulator(plan))
 
 
@@ -149,7 +149,7 @@ class DataParallelRunner(TBPTTRunner):
     """A `TBPTTRunner` that splits each batch between the ranks. Each rank carries the neuron state of its own rows."""
 
     def __init__(
-        self, ranks: Ranks, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator
+        self, ranks: Ranks, text: TokenizedText, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator
     ) -> None:
         super().__init__(text, config, seed=seed, accumulator=accumulator)
         self._ranks = ranks
@@ -162,14 +162,23 @@ class DataParallelRunner(TBPTTRunner):
             self._ranks.send(_Reset())
         super().reset()
 
-    def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
-        """Compute the whole batch's gradient. Only the result on rank 0 is meaningful."""
-        batch = self._share_batch(step)
+    def follow_step(self, model: SpikingLM, step: int) -> None:
+        """On a rank other than 0, receive the batch of `step` and contribute to its gradient."""
+        config = self._config
+        tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
+        resets = None if config.tbptt_sequences == 1 else torch.empty(config.batch_size, dtype=torch.bool)
+        self.backward(model, step, Batch(tokens, resets))
+
+    def backward(self, model: SpikingLM, step: int, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Compute the gradient of rank 0's whole batch. Only the result on rank 0 is meaningful."""
+        if self._ranks.rank == 0:
+            self._ranks.send(_Step(step))
+        tokens = self._ranks.broadcast_(batch.tokens.contiguous())
+        resets = None if batch.resets is None else self._ranks.broadcast_(batch.resets)
         for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in model.parameters()]:
             work.wait()
         with _share_errors(self._ranks):
-            loss, _, state = self._accumulator.backward(model, batch)
-        self._carry(step, state)
+            loss, _ = super().backward(model, step, Batch(tokens, resets).select_rows(self._rows))
         for weights in model.parameters():
             weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
         gradients = [weights.grad for weights in model.parameters() if weights.grad is not None]
@@ -177,16 +186,3 @@ class DataParallelRunner(TBPTTRunner):
         for work in [dist.reduce(values.mul_(share), 0, async_op=True) for values in (loss, *gradients)]:
             work.wait()
         return loss, nn.utils.get_total_norm(gradients)
-
-    def _share_batch(self, step: int) -> Batch:
-        """Return this rank's rows. Rank 0 announces the step only once it has read the text, which can fail."""
-        config = self._config
-        if self._ranks.rank == 0:
-            tokens, resets, _ = self._sample(step)
-            self._ranks.send(_Step(step))
-        else:
-            tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
-            resets = None if config.tbptt_sequences == 1 else torch.empty_like(tokens[:, 1:], dtype=torch.bool)
-        tokens = self._ranks.broadcast_(tokens.contiguous())[self._rows]
-        resets = None if resets is None else self._ranks.broadcast_(resets.contiguous())[self._rows]
-        return Batch(tokens, resets, self._states.get(step))

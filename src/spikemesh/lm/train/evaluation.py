@@ -1,4 +1,4 @@
-"""Measure a torch model's next-byte loss on held-out text, in nats per byte, for the trainer and the demo.
+"""Measure a torch model's loss on held-out text, in nats per byte, for the trainer and the demo.
 
 Each sequence starts from the initial neuron state. `spikemesh.lm.inference.score_documents` instead carries the state
 through whole documents.
@@ -12,19 +12,21 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from spikemesh.lm.data.corpus import Corpus, take_eval_sequences
+from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
 from spikemesh.lm.model import FusedModel, SpikingLM
-from spikemesh.lm.train.step import next_byte_loss
+from spikemesh.lm.train.step import next_token_loss
 from spikemesh.utils.progress import SILENT, Progress
 
 EVAL_BYTES = 200_000
-EVAL_SEQ_LEN = 1024
-"""Bytes per evaluation sequence. Training sequences are usually shorter, so this tests longer contexts."""
+EVAL_SEQUENCE_BYTES = 1024
+"""The mean size of an evaluation sequence. It is in bytes, so that models with any tokenizer get the same context."""
 
 
 def held_out_loss(model: SpikingLM, corpus: Corpus, progress: Progress = SILENT) -> float:
     """Return the mean loss on a fixed sample of about `EVAL_BYTES` bytes of the held-out text."""
-    sequences = take_eval_sequences(corpus.held_out_text, num_bytes=EVAL_BYTES, seq_len=EVAL_SEQ_LEN)
+    text = TokenizedText(corpus.held_out_text, model.config.tokenizer)
+    seq_len = round(EVAL_SEQUENCE_BYTES / text.bytes_per_token)
+    sequences = take_eval_sequences(text, num_sequences=EVAL_BYTES // EVAL_SEQUENCE_BYTES, seq_len=seq_len)
     return evaluate_loss(model, sequences, progress)
 
 
@@ -35,12 +37,13 @@ def evaluate_loss(
     *,
     batch_size: int = 16,
 ) -> float:
-    """Return the mean loss on `sequences` [B, L + 1], starting each from the initial neuron state."""
-    total = 0.0
+    """Return the loss on `sequences` [B, L + 1] in nats per byte, starting each from the initial neuron state."""
+    total_nats = 0.0
     progress.begin("measuring the held-out loss", len(sequences), "sequences")
     with torch.no_grad():
         for start in range(0, len(sequences), batch_size):
             batch = sequences[start : start + batch_size]
-            total += next_byte_loss(model, torch.from_numpy(batch)).item() * len(batch)
+            loss, _ = next_token_loss(model, torch.from_numpy(batch))
+            total_nats += loss.item() * batch[:, 1:].size
             progress.advance(len(batch))
-    return total / len(sequences)
+    return total_nats / model.config.tokenizer.count_bytes(sequences[:, 1:])

@@ -18,10 +18,10 @@ from __future__ import annotations
 import math
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEY_GROUPS, NUM_KEYS
-from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
-from spikemesh.lm.layers.connectivity import COPY_WINDOW
+from spikemesh.lm.data.batches import INTERLEAVE_STEPS
+from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.layout import VOCAB_SIZE, ModelLayout, Role
+from spikemesh.lm.model.layout import ModelLayout, Role
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system import keep_freed_memory
@@ -38,8 +38,6 @@ MOMENT_BLOCK_SIZE = 256
 """The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
 MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
-COPY_CHUNK_TOKENS = 256
-"""The tokens per sequence that the copy head processes at once on a GPU. See `layers.copy_head`."""
 
 
 def tune_allocator(layout: ModelLayout) -> None:
@@ -60,7 +58,7 @@ def estimate_cpu_worker_bytes(config: ModelConfig, train_config: TrainConfig) ->
 def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
     """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
 
-    Embedding tables are never quantized. Most of their rows get no gradient in a step, and 8 bits cannot represent the
+    The embedding is never quantized. Most of its rows get no gradient in a step, and 8 bits cannot represent the
     moments of such rows next to those of frequent rows. Nor is the output head, whose moments `AdamW` may clamp.
     """
     if moment_bits != 8:
@@ -142,7 +140,7 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     saved = config.num_layers * (stream if checkpointing else block)
 
     # The peak comes while the backward pass is in the output layer or in the last block.
-    in_head = 2 * input_neurons + stream + 12 * VOCAB_SIZE
+    in_head = 2 * input_neurons + stream + 12 * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
     return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
 
@@ -158,7 +156,7 @@ def _estimate_sequence_bytes(
     state_bytes = 2 * _count_sequence_state_bytes(config)  # before the first token and after the last one
 
     # The peak comes while the backward pass is in the output layer, in the copy head, or in the last block.
-    in_head = (5 if on_cpu else 7) * stream_bytes + length * 12 * VOCAB_SIZE
+    in_head = (5 if on_cpu else 7) * stream_bytes + length * 12 * config.vocab_size
     in_copy_head = 0 if on_cpu else 4 * stream_bytes + _estimate_copy_head_bytes(config, train_config)
     in_block = stream_bytes + length * (4 if on_cpu else 12) * config.num_hidden
     if checkpointing:

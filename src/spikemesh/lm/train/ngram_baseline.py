@@ -10,8 +10,8 @@ import numpy.typing as npt
 
 from spikemesh.lm.data.corpus import Corpus
 from spikemesh.lm.data.documents import MAX_IN_MEMORY_BYTES, Text
-from spikemesh.lm.model.layout import VOCAB_SIZE
 
+NUM_BYTE_VALUES = 256
 PSEUDO_COUNT = 0.05
 """Added to the count of every bigram, so that an unseen one does not get probability 0."""
 
@@ -25,8 +25,8 @@ def bigram_loss(corpus: Corpus) -> float:
 
 def _count_bigrams(text: Text) -> npt.NDArray[np.int64]:
     """Count how often each byte is followed by each other one, as [256, 256]. The text need not fit in memory."""
-    counts = np.zeros(VOCAB_SIZE**2, np.int64)
+    counts = np.zeros(NUM_BYTE_VALUES**2, np.int64)
     for start in range(0, len(text) - 1, MAX_IN_MEMORY_BYTES):
         block = np.asarray(text[start : start + MAX_IN_MEMORY_BYTES + 1])
-        counts += np.bincount(block[:-1].astype(np.int32) * VOCAB_SIZE + block[1:], minlength=len(counts))
-    return counts.reshape(VOCAB_SIZE, VOCAB_SIZE)
+        counts += np.bincount(block[:-1].astype(np.int32) * NUM_BYTE_VALUES + block[1:], minlength=len(counts))
+    return counts.reshape(NUM_BYTE_VALUES, NUM_BYTE_VALUES)

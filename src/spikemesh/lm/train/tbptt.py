@@ -13,8 +13,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from spikemesh.lm.data.corpus import INTERLEAVE_STEPS, sample_batch, sample_tbptt_batch
-from spikemesh.lm.data.documents import Text
+from spikemesh.diloco.outer.result import StepReport
+from spikemesh.lm.data.batches import INTERLEAVE_STEPS, TokenizedText, sample_batch, sample_tbptt_batch
 from spikemesh.lm.model import ModelState, SpikingLM
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
@@ -26,14 +26,14 @@ from spikemesh.lm.train.step import clip_and_step
 class TBPTTRunner:
     """Samples the batch for each training step and carries neuron state between steps.
 
-    Batches depend only on `(seed, step)`, so a restart does not change which bytes a worker reads. The carried state is
+    Batches depend only on `(seed, step)`, so a restart does not change which text a worker reads. The carried state is
     not saved to disk, so a restarted worker begins from the initial neuron state.
 
     `accumulator` computes the gradients. By default, it runs the whole batch at once in float32.
     """
 
     def __init__(
-        self, text: Text, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
+        self, text: TokenizedText, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
     ) -> None:
         self._text = text
         self._config = config
@@ -46,27 +46,28 @@ class TBPTTRunner:
         """Forget the carried neuron states."""
         self._states.clear()
 
-    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> float:
-        """Take one optimizer step with learning rate `lr` on the batch for `step`. Return its loss in nats per byte."""
-        loss, grad_norm = self.backward(model, step)
+    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepReport:
+        """Take one optimizer step with learning rate `lr` on the batch for `step`. The loss is in nats per byte."""
+        batch = self.sample(step)
+        loss, grad_norm = self.backward(model, step, batch)
         clip_and_step(model, optimizer, grad_norm, lr, self._config)
-        return loss.item()
+        targets = batch.tokens[:, 1:].numpy()
+        num_bytes = self._text.tokenizer.count_bytes(targets)
+        return StepReport(loss=loss.item() * targets.size / num_bytes, num_tokens=targets.size, num_bytes=num_bytes)
 
-    def backward(self, model: SpikingLM, step: int) -> tuple[Tensor, Tensor]:
-        """Store the gradient for the batch of `step` in the model. Return the loss and the gradient's norm."""
-        loss, grad_norm, state = self._accumulator.backward(model, self._sample(step))
-        self._carry(step, state)
+    def backward(self, model: SpikingLM, step: int, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Store the gradient for the batch of `step` in the model. Return the loss per token, and the norm."""
+        loss, grad_norm, state = self._accumulator.backward(model, batch._replace(state=self._states.get(step)))
+        self._states.pop(step, None)
+        if state is not None:
+            self._states[step + INTERLEAVE_STEPS] = state
         return loss, grad_norm
 
-    def _sample(self, step: int) -> Batch:
+    def sample(self, step: int) -> Batch:
+        """Return the batch for `step`, without a neuron state."""
         config = self._config
         options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
         if config.tbptt_sequences == 1:
             return Batch(torch.from_numpy(sample_batch(self._text, **options)))
         batch = sample_tbptt_batch(self._text, **options, span_sequences=config.tbptt_sequences)
-        return Batch(torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets), self._states.get(step))
-
-    def _carry(self, step: int, state: ModelState | None) -> None:
-        self._states.pop(step, None)
-        if state is not None:
-            self._states[step + INTERLEAVE_STEPS] = state
+        return Batch(torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets))

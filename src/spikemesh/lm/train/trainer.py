@@ -11,6 +11,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.lm.data.corpus import take_eval_sequences
+from spikemesh.lm.data.batches import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
@@ -43,7 +44,7 @@ from spikemesh.utils.coordinates import Vector
 MIN_FLOOR_TOPK = 0.25
 """The fraction of the weights that an update must send for `AdamW.floor_head_moments` to be used.
 
-That floor keeps workers whose text lacks a byte from outvoting those that need it. But with updates of 1/64 of the
+That floor keeps workers whose text lacks a token from outvoting those that need it. But with updates of 1/64 of the
 weights, it raised the loss even when all workers had the same data.
 """
 
@@ -106,9 +107,10 @@ class Trainer(LocalModel):
         with explain_out_of_memory():
             self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
             self._optimizer = AdamW(self.model, train_config)
-        self._held_out = held_out
+        self._held_out = None if held_out is None else TokenizedText(held_out, config.tokenizer)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
-        self._runner = make_runner(text, train_config, seed=seed, accumulator=self._accumulator)
+        tokenized = TokenizedText(text, config.tokenizer)
+        self._runner = make_runner(tokenized, train_config, seed=seed, accumulator=self._accumulator)
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -163,10 +165,9 @@ class Trainer(LocalModel):
         train_config = self.train_config
         lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
         with SpikeMeter(self.model) as meter:
-            loss = self._runner.train_step(self.model, self._optimizer, self.learner.step, lr)
+            report = self._runner.train_step(self.model, self._optimizer, self.learner.step, lr)
         self._round_lr += lr
-        num_tokens = train_config.batch_size * train_config.seq_len
-        return StepReport(loss=loss, num_tokens=num_tokens, metrics={"spike_rate": meter.mean_rate})
+        return replace(report, metrics={"spike_rate": meter.mean_rate})
 
     # --- What the learner needs. See `LocalModel`.
 
@@ -181,9 +182,8 @@ class Trainer(LocalModel):
     def compute_loss(self, theta: Vector) -> float:
         """Return the loss on one held-out batch, in nats per byte. The learner has loaded `theta` into the model."""
         assert self._held_out is not None
-        seq_len = self.train_config.seq_len
-        num_bytes = seq_len * self.train_config.batch_size
-        sequences = take_eval_sequences(self._held_out, num_bytes=num_bytes, seq_len=seq_len)
+        config = self.train_config
+        sequences = take_eval_sequences(self._held_out, num_sequences=config.batch_size, seq_len=config.seq_len)
 
         def compute_with(plan: DevicePlan) -> float:
             with plan.autocast():

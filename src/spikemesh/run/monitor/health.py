@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
-from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
 
 STALE_AFTER_S = 60.0
@@ -189,7 +188,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             Code.NO_PEERS_REACHABLE,
             "no peer is reachable, so updates will be exchanged later",
             hint="Check your network. If the peers have new addresses, join again with a fresh ticket. If they are "
-            f"training too, then after {MAX_AVERAGED_ROUNDS} rounds only the side with more updates will count.",
+            "training too and the outage lasts many rounds, only the side with more updates will count.",
         )
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(

@@ -61,7 +61,8 @@ MAX_ELEMENTS = 1 << 48
 MAX_DIMENSIONS = 8
 MAX_NAME_CHARS = 256
 MAX_CONFIG_KEYS = 256
-MAX_CONFIG_VALUE_CHARS = 1024
+MAX_CONFIG_VALUE_CHARS = 1 << 19
+"""A model's config may hold its whole tokenizer."""
 MIN_FIXED_POINT_EXPONENT = -64
 
 SUPPORTED_RULES: frozenset[str] = frozenset()

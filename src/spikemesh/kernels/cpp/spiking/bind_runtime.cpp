@@ -1,5 +1,5 @@
-// Python bindings of the C runtime (runtime/spikemesh.h), which runs the spiking model one byte at a time.
-// lm/inference/runtime.py wraps them. A `Session` is one open model with the neuron state of one text.
+// Python bindings of the C runtime (runtime/spikemesh.h), which runs the spiking model one token at a time.
+// lm/inference/runtime.py and lm/tokenizer wrap them. A `Session` is one open model with the neuron state of one text.
 #include <algorithm>
 
 #include "../arrays.hpp"
@@ -10,7 +10,33 @@
 namespace spikemesh {
 namespace {
 
-constexpr size_t kNumLogits = 256;
+const uint8_t* get_bytes(const nb::bytes& text) { return static_cast<const uint8_t*>(text.data()); }
+
+// Writes the tokens of `text`, and returns their number. `merges` and `order` are those of sm_tokenizer.
+size_t encode_text(In<uint32_t> merges, In<uint32_t> order, nb::bytes text, Out<uint16_t> tokens) {
+    const size_t num_merges = merges.size();
+    const auto is_index = [&](uint32_t index) { return index < num_merges; };
+    require(num_merges < (1 << 16) - SM_END_OF_TEXT && order.size() == num_merges &&
+                std::all_of(order.data(), order.data() + num_merges, is_index),
+            "expected up to 65279 merges, and the indices that sort them");
+    const uint8_t* bytes = get_bytes(text);
+    const size_t size = text.size();
+    require(tokens.size() >= size, "expected room for one token per byte");
+    const sm_tokenizer tokenizer{static_cast<int>(num_merges), merges.data(), order.data()};
+    size_t num_tokens = 0;
+    run_without_gil([&] { num_tokens = DISPATCH(runtime)->encode(&tokenizer, bytes, size, tokens.data()); });
+    return num_tokens;
+}
+
+// Returns the size of the first words of `text` that would stay the same if more text followed.
+size_t measure_complete_words(nb::bytes text) {
+    const RuntimeFunctions& runtime = *DISPATCH(runtime);
+    const uint8_t* bytes = get_bytes(text);
+    const size_t size = text.size();
+    size_t end = 0;
+    while (size - end >= SM_MAX_WORD_BYTES) end += static_cast<size_t>(runtime.measure_word(bytes + end, size - end));
+    return end;
+}
 
 // Keeps a model file's memory alive. The runtime checks a file only when it opens it, so Python must be unable to
 // change it later. A read-only view is not enough, because the object behind it may be writable.
@@ -45,37 +71,44 @@ public:
 
     void reset() { runtime_.reset(get_model()); }
 
-    // Steps through `text`, and writes the logits [256] of the byte after it.
-    void feed(nb::bytes text, bool is_generated, Out<float> logits) {
-        const auto* bytes = static_cast<const uint8_t*>(text.data());
-        const size_t size = text.size();
-        require(size > 0 && logits.size() == kNumLogits, "expected at least one byte, and room for 256 logits");
+    // Steps through `tokens`, and writes the logits of the token after them.
+    void feed(In<uint16_t> tokens, Out<float> logits) {
+        require_tokens(tokens);
+        require(tokens.size() > 0 && logits.size() == get_vocab_size(),
+                "expected at least one token, and room for all logits");
         run_exclusively([&](sm_model* model) {
             const float* latest = nullptr;
-            for (size_t i = 0; i < size; ++i) latest = runtime_.step(model, bytes[i], is_generated);
-            std::copy_n(latest, kNumLogits, logits.data());
+            for (size_t i = 0; i < tokens.size(); ++i) latest = runtime_.step(model, tokens.data()[i]);
+            if (latest) std::copy_n(latest, logits.size(), logits.data());
         });
     }
 
-    // Steps through `text`, and returns its total cross-entropy loss in nats.
-    double score(nb::bytes text) {
-        const auto* bytes = static_cast<const uint8_t*>(text.data());
-        const size_t size = text.size();
+    // Steps through `tokens`, and returns their total cross-entropy loss in nats.
+    double score(In<uint16_t> tokens) {
+        require_tokens(tokens);
         double total_nats = 0;
         run_exclusively([&](sm_model* model) {
-            for (size_t i = 0; i < size; ++i) {
-                total_nats += runtime_.loss(model, bytes[i]);
-                runtime_.step(model, bytes[i], false);
+            for (size_t i = 0; i < tokens.size(); ++i) {
+                total_nats += runtime_.loss(model, tokens.data()[i]);
+                runtime_.step(model, tokens.data()[i]);
             }
         });
         return total_nats;
     }
 
-    // Returns the byte and the next random state.
-    nb::tuple sample(float temperature, int top_k, float top_p, uint64_t random_state) const {
-        sm_sampler sampler{temperature, top_k, top_p, random_state};
-        const int byte = runtime_.sample(get_model(), &sampler);
-        return nb::make_tuple(byte, sampler.random_state);
+    // Returns the token and the next random state.
+    nb::tuple sample(float temperature, int top_k, float top_p, uint64_t random_state, nb::bytes prefix) {
+        sm_sampler sampler{temperature, top_k, top_p, random_state, get_bytes(prefix), prefix.size()};
+        const int token = runtime_.sample(get_model(), &sampler);
+        return nb::make_tuple(token, sampler.random_state);
+    }
+
+    size_t split_prompt(nb::bytes prompt) {
+        const uint8_t* bytes = get_bytes(prompt);
+        const size_t size = prompt.size();
+        size_t split = 0;
+        run_exclusively([&](sm_model* model) { split = runtime_.split_prompt(model, bytes, size); });
+        return split;
     }
 
     nb::dict get_statistics() const {
@@ -96,7 +129,7 @@ public:
         return nb::bytes(neurons.events, static_cast<size_t>(neurons.num_neurons));
     }
 
-    // Writes, for each age, what the copy head has just added to the logit of the byte that was read that long ago.
+    // Writes, for each age, what the copy head has just added to a logit because of the token of that age.
     void get_copy_logits(Out<float> by_age) const {
         const sm_model* model = get_model();
         const int num_ages = static_cast<int>(std::min<size_t>(by_age.size(), INT32_MAX));
@@ -104,6 +137,15 @@ public:
     }
 
 private:
+    size_t get_vocab_size() const { return static_cast<size_t>(runtime_.get_statistics(get_model()).vocab_size); }
+
+    void require_tokens(const In<uint16_t>& tokens) const {
+        const size_t vocab_size = get_vocab_size();
+        const auto is_token = [&](uint16_t token) { return token < vocab_size; };
+        require(std::all_of(tokens.data(), tokens.data() + tokens.size(), is_token),
+                "expected tokens below vocab_size");
+    }
+
     // Every method gets the model here, while it holds the GIL. The GIL therefore protects `is_busy_`.
     sm_model* get_model() const {
         if (is_busy_) throw std::runtime_error("another thread is using this session. Give each thread its own");
@@ -127,12 +169,15 @@ private:
 }  // namespace
 
 void bind_runtime(nb::module_& m) {
+    m.def("encode_text", &encode_text);
+    m.def("measure_complete_words", &measure_complete_words);
     nb::class_<Session>(m, "Session")
         .def(nb::init<nb::handle>())
         .def("reset", &Session::reset)
         .def("feed", &Session::feed)
         .def("score", &Session::score)
         .def("sample", &Session::sample)
+        .def("split_prompt", &Session::split_prompt)
         .def("get_statistics", &Session::get_statistics)
         .def("count_events", &Session::count_events)
         .def("get_events", &Session::get_events)

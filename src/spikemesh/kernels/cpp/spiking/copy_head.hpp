@@ -1,11 +1,13 @@
-// The copy head predicts the next byte from *matches*: earlier positions where the text ended in the same bytes as it
-// does now. A match that is n bytes long and lies d tokens back has the score weight[n] * decay[d - 1], and
+// The copy head raises the logits of the tokens that have recently occurred in a document. Each of them votes for
+// itself with the strength weight[n] * decay[age]. Its *match length* n says how many of the tokens before it equal the
+// latest ones, and its *age* is the number of tokens after it. With votes[x] as the total for the token x:
 //
-//     logit[x] = gain * (total score of the matches followed by byte x) / (prior + total score of all matches)
+//     output[x] = logit[x] + gain * log(1 + votes[x] * exp(-damping * logit[x]))
 //
-// Earlier positions are indexed by their distance from the current token. When a token arrives, the match length at a
-// distance grows by one if the token equals the byte at that distance, and resets to zero otherwise. Each token
-// therefore takes only one pass over the array of match lengths.
+// When a token arrives, the match length at an age grows by one if the token of that age equals it, and resets to zero
+// otherwise. Each token therefore takes only one pass over the match lengths.
+//
+// Shapes: V vocabulary, K maximum match length, W window, L tokens that get an output.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -14,39 +16,54 @@
 
 namespace spikemesh {
 
-constexpr int kByteValues = 256;
-constexpr int kMaxMatchLength = 255;  // in bytes
+constexpr int kEndOfText = 256;
+constexpr int kMaxMatchLength = 255;
 
 struct CopyHead {
-    int max_match;        // K: match lengths are capped at this many bytes
-    int64_t span;         // D: number of distances
-    const float* weight;  // [K + 1]: weight of a match by length; entry 0 is unused
-    const float* decay;   // [D]: decay factor at the distances 1, 2, ...
-    float prior, gain;
+    int max_match;        // K
+    int window;           // W: only tokens of a smaller age vote
+    int vocab_size;       // V
+    const float* weight;  // [K + 1]
+    const float* decay;   // [W]
+    float gain;
+    float damping;
 };
 
 // The tokens of one sequence, newest first. The history as of the previous token therefore starts at tokens + 1.
 struct TokenHistory {
-    const uint8_t* tokens;
-    int64_t length, num_steps;  // all tokens, and the most recent ones that get an output
+    const uint16_t* tokens;
+    int64_t length;
+    int64_t num_steps;  // L
+    int64_t stride;     // the number of floats from one step's logits to the next step's
 };
 
-// Gradients, accumulated over the sequences of a batch.
+// Memory for the kernels. Only a few hundred different tokens have votes, so the kernels list them.
+struct CopyHeadScratch {
+    uint8_t* match_lengths;  // [W], by age
+    float* by_token;         // [V], which must be zeros, and is left as zeros
+    uint16_t* voted;         // [W]: the list
+    float* votes;            // [W], in the order of the list, like the next two
+    float* logits;
+    float* grads;
+};
+
+// The gradients of the parameters, to which each sequence adds.
 struct CopyHeadGradients {
     double* weight;  // [K + 1]
-    double* decay;   // [D]
-    double prior, gain;
+    float* decay;    // [W]
+    double gain;
+    double damping;
 };
 
-// copy_head_forward writes the logits `out` [num_steps, 256], with `stride` floats between rows. copy_head_backward
-// reads `grad` in the same layout. `match_lengths` is a scratch buffer of D + 8 bytes, because it is read 8 bytes at a
-// time. The macro declares both kernels once per instruction set.
-#define SPIKEMESH_DECLARE(isa)                                                                                         \
-    namespace isa {                                                                                                    \
-    void copy_head_forward(const CopyHead& copy_head, const TokenHistory& history, float* out, int64_t stride,         \
-                           uint8_t* match_lengths);                                                                    \
-    void copy_head_backward(const CopyHead& copy_head, const TokenHistory& history, const float* grad, int64_t stride, \
-                            CopyHeadGradients& gradients, uint8_t* match_lengths);                                     \
+// `logits`, `output`, `grad_output` and `grad_logits` are [L, V]. The macro declares both kernels once per instruction
+// set.
+#define SPIKEMESH_DECLARE(isa)                                                                                    \
+    namespace isa {                                                                                               \
+    void copy_head_forward(const CopyHead& head, const TokenHistory& history, const float* logits, float* output, \
+                           const CopyHeadScratch& scratch);                                                       \
+    void copy_head_backward(const CopyHead& head, const TokenHistory& history, const float* logits,               \
+                            const float* grad_output, float* grad_logits, CopyHeadGradients& gradients,           \
+                            const CopyHeadScratch& scratch);                                                      \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

@@ -7,9 +7,14 @@ typedef struct {
     sm_model *(*open)(const void *file, size_t size, const char **error);
     void (*close)(sm_model *model);
     void (*reset)(sm_model *model);
-    const float *(*step)(sm_model *model, uint8_t byte, bool is_generated);
-    float (*loss)(const sm_model *model, uint8_t byte);
-    uint8_t (*sample)(const sm_model *model, sm_sampler *sampler);
+    const sm_tokenizer *(*get_tokenizer)(const sm_model *model);
+    size_t (*encode)(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens);
+    int (*decode)(const sm_tokenizer *tokenizer, int token, uint8_t *bytes);
+    int (*measure_word)(const uint8_t *text, size_t size);
+    const float *(*step)(sm_model *model, int token);
+    float (*loss)(const sm_model *model, int token);
+    int (*sample)(sm_model *model, sm_sampler *sampler);
+    size_t (*split_prompt)(sm_model *model, const uint8_t *prompt, size_t size);
     sm_statistics (*get_statistics)(const sm_model *model);
     sm_population (*get_population)(const sm_model *model, int index);
     float (*get_copy_logit)(const sm_model *model, int age);
