@@ -44,8 +44,8 @@ static bool continue_prompt(sm_model *model, const char *prompt, uint64_t num_by
     // The model reads all but the prompt's last bytes, with which its own first token must begin.
     size_t split = sm_split_prompt(model, text, size);
     size_t num_tokens = sm_encode(tokenizer, text, split, tokens);
-    sm_step(model, SM_END_OF_TEXT);
-    for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i]);
+    sm_step(model, SM_END_OF_TEXT, false);
+    for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i], false);
     free(tokens);
     fputs(prompt, stdout);
 
@@ -63,7 +63,7 @@ static bool continue_prompt(sm_model *model, const char *prompt, uint64_t num_by
             putchar(bytes[i]);
             num_bytes--;
         }
-        sm_step(model, token);
+        sm_step(model, token, true);
     }
 }
 

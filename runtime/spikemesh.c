@@ -144,6 +144,8 @@ typedef struct {
     float damping;
 
     int num_recent;          // how many tokens vote
+    int num_generated;       // how many of the latest ones the model has produced
+    int longest_repeat;      // the longest match among those
     uint16_t *recent;        // [COPY_WINDOW], by age
     uint8_t *match_lengths;  // [COPY_WINDOW], by age
 
@@ -578,8 +580,13 @@ static void step_fast_weights(FastWeights *head, const float *inputs, bool has_w
 #define MAX_COPY_EXPONENT 30.0f  // Limiting both exponentials to this keeps their product finite.
 #define MIN_VOTE 1e-20f          // No vote is smaller, so a total of 0 means that a token has not been listed yet.
 
+// A model that copies from its own output soon loops. So a match counts as only one token long, which still repeats a
+// name, unless it is longer than all matches in that output. A passage of the prompt is then not copied twice either,
+// because its first copy matches just as well as the original.
 static float get_vote(const CopyHead *head, int age) {
-    return head->length_weights[head->match_lengths[age]] * head->age_weights[age] + MIN_VOTE;
+    int length = head->match_lengths[age];
+    if (length <= head->longest_repeat) length = min_int(length, 1);
+    return head->length_weights[length] * head->age_weights[age] + MIN_VOTE;
 }
 
 static void remember_token(CopyHead *head, uint16_t token, int max_length) {
@@ -603,6 +610,13 @@ static void remember_token(CopyHead *head, uint16_t token, int max_length) {
     }
     memmove(recent + 1, recent, (size_t)(head->num_recent - 1) * sizeof *recent);
     recent[0] = token;
+}
+
+static void find_longest_repeat(CopyHead *head, bool is_generated) {
+    head->num_generated = is_generated ? min_int(head->num_generated + 1, head->num_recent) : 0;
+    int longest = 0;
+    for (int age = 0; age < head->num_generated; age++) longest = max_int(longest, head->match_lengths[age]);
+    head->longest_repeat = longest;
 }
 
 static void raise_logits(CopyHead *head, float *logits) {
@@ -713,7 +727,7 @@ static void track_utf8(sm_model *model, int token) {
 
 static bool is_token(const sm_model *model, int token) { return token >= 0 && token < model->config.vocab_size; }
 
-SM_API const float *sm_step(sm_model *model, int token) {
+SM_API const float *sm_step(sm_model *model, int token, bool is_generated) {
     if (!is_token(model, token)) return NULL;
     track_utf8(model, token);
     embed(model, token);
@@ -723,6 +737,7 @@ SM_API const float *sm_step(sm_model *model, int token) {
     multiply(model, &model->w_logits, model->logits);
     if (model->config.copy_length > 0) {
         remember_token(&model->copy_head, (uint16_t)token, model->config.copy_length);
+        find_longest_repeat(&model->copy_head, is_generated);
         raise_logits(&model->copy_head, model->logits);
     }
     model->statistics.num_steps++;
@@ -965,11 +980,11 @@ static float score_split(sm_model *model, const uint8_t *text, size_t split, siz
     uint16_t tokens[SPLIT_CONTEXT_BYTES];
     size_t num_tokens = sm_encode(&model->tokenizer, text, split, tokens);
     sm_reset(model);
-    sm_step(model, SM_END_OF_TEXT);
+    sm_step(model, SM_END_OF_TEXT, false);
     float loss = 0;
     for (size_t i = 0; i < num_tokens; i++) {
         loss += sm_loss(model, tokens[i]);
-        sm_step(model, tokens[i]);
+        sm_step(model, tokens[i], false);
     }
     const Candidate *candidates = model->scratch.candidates;
     int count = list_candidates(model, text + split, size - split);
@@ -1320,6 +1335,7 @@ SM_API void sm_reset(sm_model *model) {
     }
     model->last_input.neurons.num_events = 0;
     model->copy_head.num_recent = 0;
+    model->copy_head.num_generated = 0;
     model->utf8_state = COMPLETE;
     model->statistics.num_steps = 0;
     model->statistics.num_synaptic_operations = 0;

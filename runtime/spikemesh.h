@@ -2,13 +2,13 @@
 //
 //     sm_model *model = sm_open(file, file_size, &error);
 //     size_t num_tokens = sm_encode(sm_get_tokenizer(model), prompt, prompt_size, tokens);
-//     sm_step(model, SM_END_OF_TEXT);
-//     for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i]);
+//     sm_step(model, SM_END_OF_TEXT, false);
+//     for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i], false);
 //     for (;;) {
 //         int token = sm_sample(model, &sampler);
 //         if (token == SM_END_OF_TEXT) break;
 //         int size = sm_decode(sm_get_tokenizer(model), token, bytes);
-//         sm_step(model, token);
+//         sm_step(model, token, true);
 //     }
 //
 // example.c is a whole program. An sm_model reads one text, and one thread at a time may use it. To read several texts
@@ -78,7 +78,10 @@ SM_API int sm_measure_word(const uint8_t *text, size_t size);
 
 // Reads one token, and returns the `vocab_size` logits of the next one. The next call overwrites them. Returns NULL,
 // and reads nothing, if the model has no such token.
-SM_API const float *sm_step(sm_model *model, int token);
+//
+// Set `is_generated` for tokens that the model has produced itself. Otherwise it copies from them, and soon loops.
+// The next token without this flag, such as a user's reply, turns all earlier text into a prompt that it may copy from.
+SM_API const float *sm_step(sm_model *model, int token, bool is_generated);
 
 // Returns the loss, in nats, of the latest step's prediction if `token` comes next.
 SM_API float sm_loss(const sm_model *model, int token);

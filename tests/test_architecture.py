@@ -130,7 +130,9 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec",
     ),
     "lm.inference": _layer("inference runs without torch", "kernels lm.tokenizer lm.model", "numpy"),
-    "lm.data": _layer("a dataset is text for any model", "utils.files lm.tokenizer", "numpy msgspec", "pyarrow datasets"),
+    "lm.data": _layer(
+        "a dataset is text for any model", "utils.files lm.tokenizer", "numpy msgspec", "pyarrow datasets"
+    ),
     "lm.train": _layer(
         "training runs without a network, once its dataset is loaded",
         f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.layers lm.model lm.data",

@@ -101,12 +101,17 @@ class Session:
         """
         return int(self._native.split_prompt(prompt))
 
-    def step(self, token: int) -> Floats:
+    def step(self, token: int, *, generated: bool = False) -> Floats:
         """Read one token. See `feed`."""
-        return self.feed([token])
+        return self.feed([token], generated=generated)
 
-    def feed(self, tokens: npt.ArrayLike) -> Floats:
+    def feed(self, tokens: npt.ArrayLike, *, generated: bool = False) -> Floats:
         """Read at least one token, and return the logits [vocab_size] of the next one.
+
+        Args:
+            tokens: The tokens to read.
+            generated: Whether the model produced them. The copy head does not copy long passages from generated text,
+                and does not copy the same passage twice. Without these limits, generation would soon loop.
 
         Raises:
             ValueError: If there is no token, or if one is outside the vocabulary.
@@ -116,7 +121,7 @@ class Session:
             raise ValueError("expected at least one token")
         logits = np.empty(self.config.vocab_size, np.float32)
         for start in range(0, len(ids), BLOCK_TOKENS):
-            self._native.feed(ids[start : start + BLOCK_TOKENS], logits)
+            self._native.feed(ids[start : start + BLOCK_TOKENS], generated, logits)
         return logits
 
     def score(self, tokens: npt.ArrayLike) -> float:

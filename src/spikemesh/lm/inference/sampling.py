@@ -75,7 +75,7 @@ def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterato
         token = session.sample(sampler)
         if token == END_OF_TEXT:
             return
-        session.step(token)
+        session.step(token, generated=True)
         new = session.config.tokenizer.decode([token])[num_known:]
         for index, byte in enumerate(new):
             # In UTF-8, the first byte of a character says how many bytes it has.

@@ -72,13 +72,13 @@ public:
     void reset() { runtime_.reset(get_model()); }
 
     // Steps through `tokens`, and writes the logits of the token after them.
-    void feed(In<uint16_t> tokens, Out<float> logits) {
+    void feed(In<uint16_t> tokens, bool is_generated, Out<float> logits) {
         require_tokens(tokens);
         require(tokens.size() > 0 && logits.size() == get_vocab_size(),
                 "expected at least one token, and room for all logits");
         run_exclusively([&](sm_model* model) {
             const float* latest = nullptr;
-            for (size_t i = 0; i < tokens.size(); ++i) latest = runtime_.step(model, tokens.data()[i]);
+            for (size_t i = 0; i < tokens.size(); ++i) latest = runtime_.step(model, tokens.data()[i], is_generated);
             if (latest) std::copy_n(latest, logits.size(), logits.data());
         });
     }
@@ -90,7 +90,7 @@ public:
         run_exclusively([&](sm_model* model) {
             for (size_t i = 0; i < tokens.size(); ++i) {
                 total_nats += runtime_.loss(model, tokens.data()[i]);
-                runtime_.step(model, tokens.data()[i]);
+                runtime_.step(model, tokens.data()[i], false);
             }
         });
         return total_nats;

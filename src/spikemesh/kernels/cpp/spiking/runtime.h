@@ -11,7 +11,7 @@ typedef struct {
     size_t (*encode)(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens);
     int (*decode)(const sm_tokenizer *tokenizer, int token, uint8_t *bytes);
     int (*measure_word)(const uint8_t *text, size_t size);
-    const float *(*step)(sm_model *model, int token);
+    const float *(*step)(sm_model *model, int token, bool is_generated);
     float (*loss)(const sm_model *model, int token);
     int (*sample)(sm_model *model, sm_sampler *sampler);
     size_t (*split_prompt)(sm_model *model, const uint8_t *prompt, size_t size);
