@@ -111,21 +111,19 @@ def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
     """Return a small model with the parts of `config`, on which rounding has little effect.
 
     It has one block, because each further block would amplify that effect. Its weights are exact in half precision.
+    Its tokens are single bytes, so it needs no tokenizer, and its loss per token is its loss per byte.
     """
     small = ModelConfig(
         d_model=256,
         d_ff=512,
         num_layers=1,
-        ngram_rows=1000,
         fast_weight_heads=min(config.fast_weight_heads, 2),
         conv_size=config.conv_size,
         density=config.density,
         max_event=config.max_event,
         gate=config.gate,
         norm=config.norm,
-        ngram_order=config.ngram_order,
-        word_embedding=config.word_embedding,
-        column_embedding=config.column_embedding,
+        embedding_divisor=min(config.embedding_divisor, 2),
         copy_length=config.copy_length,
     )
     model = initialize(small, tokens[:, :-1], seed=seed)
@@ -133,7 +131,7 @@ def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
 
 
 def _make_text(seed: int) -> Tokens:
-    """Return sequences of a few words in random order, which give the tables and the copy head something to find."""
+    """Return sequences of a few words in random order, which give the copy head something to find."""
     words = [b"the ", b"spike ", b"of ", b"a ", b"Neuron ", b"fires, ", b"leaks.\n", b"42\n"]
     size = NUM_SEQUENCES * (SEQ_LEN + 1)
     indices = np.random.default_rng(seed).integers(len(words), size=size)

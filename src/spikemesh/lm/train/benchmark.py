@@ -9,8 +9,7 @@ import time
 import msgspec
 import torch
 
-from spikemesh.lm.data.corpus import sample_batch
-from spikemesh.lm.data.documents import Text
+from spikemesh.lm.data.batches import TokenizedText, sample_batch
 from spikemesh.lm.model import ModelConfig, SpikeMeter, initialize
 from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.adamw import AdamW
@@ -32,8 +31,10 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):
 
     plan: DevicePlan
     """The plan of the last step. It is smaller than the requested plan if the device ran out of memory."""
+    tokens_per_s: float
+    """The speed of the median step. It does not include synchronizing with other workers."""
     bytes_per_s: float
-    """Bytes of text per second, from the median step. It does not include synchronizing with other workers."""
+    """The same speed in bytes of text, which also depends on the text and the tokenizer."""
     peak_bytes: int
     """The peak of allocated tensors on CUDA, of the driver's allocations on MPS, and of the whole process on a CPU."""
     estimated_bytes: int
@@ -44,7 +45,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):
 def measure_device(
     config: ModelConfig,
     train_config: TrainConfig,
-    text: Text,
+    text: TokenizedText,
     plan: DevicePlan,
     *,
     num_steps: int,
@@ -66,24 +67,26 @@ def measure_device(
         accumulator = GradientAccumulator(plan)
         optimizer = AdamW(model, train_config)
     runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
-    losses = []
+    reports = []
     seconds = []
     progress.begin("training", 1 + num_steps, "steps")
     for step in range(1 + num_steps):
         start_s = time.perf_counter()
         with SpikeMeter(model) as meter:
-            loss = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
+            report = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
         _ = meter.mean_rate  # The trainer reads it too. That waits for the device to finish the step.
         seconds.append(time.perf_counter() - start_s)
-        losses.append(loss)
+        reports.append(report)
         progress.advance(1)
+    tokens_per_s = train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:])
     return DeviceReport(
         plan=accumulator.plan,
-        bytes_per_s=train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:]),
+        tokens_per_s=tokens_per_s,
+        bytes_per_s=tokens_per_s * text.bytes_per_token,
         peak_bytes=_get_peak_bytes(plan.device),
         estimated_bytes=accumulator.plan.estimate_bytes(config, train_config),
-        first_loss_bpb=nats_to_bits(losses[0]),
-        last_loss_bpb=nats_to_bits(losses[-1]),
+        first_loss_bpb=nats_to_bits(reports[0].loss),
+        last_loss_bpb=nats_to_bits(reports[-1].loss),
     )
 
 
