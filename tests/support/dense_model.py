@@ -1,8 +1,8 @@
 """A naive reference for `SpikingLM`: the equations of `model/config.py`, token by token, with dense matrices.
 
-The fast weights, the copy head and the hashes of the tables are reused, because they have references of their own.
+The fast weights and the copy head are reused, because they have references of their own.
 
-Shapes: B batch, L tokens, N neurons.
+Shapes: B batch, L tokens, N neurons, V vocabulary.
 """
 
 from __future__ import annotations
@@ -32,26 +32,19 @@ class DenseModel:
         self._conv_inputs: dict[str, list[Tensor]] = defaultdict(list)
 
     def __call__(self, tokens: Tensor) -> Tensor:
-        """Return the logits [B, L, 256] for new texts [B, L]."""
+        """Return the logits [B, L, V] for new texts [B, L]."""
         self._states.clear()
         self._conv_inputs.clear()
         steps = []
-        for length in range(1, tokens.shape[1] + 1):
-            u = self._embed(tokens[:, :length])
+        for token in tokens.T:
+            u = self.weights["embedding.weight"][token].repeat(1, self.config.embedding_divisor)
             for index in range(self.config.num_layers):
                 u = self._run_block(f"blocks.{index}", u)
-            a = self._lif("head.input", self._conv("head.conv", self._norm(u)))
+            folded = u.unflatten(1, (-1, self.config.d_embedding)).sum(1)
+            a = self._lif("head.input", self._conv("head.conv", self._norm(folded)))
             steps.append(self._multiply("head.w_out", a))
         logits = torch.stack(steps, 1)
-        return logits + self._copy(tokens) if self.config.copy_length else logits
-
-    def _embed(self, text: Tensor) -> Tensor:
-        u = self.weights["embedding.bytes"][text[:, -1]]
-        context = F.pad(text, (self.config.history_length, 0), value=-1).T
-        for table in self.config.tables:
-            (rows,) = table.lookup_rows(context, 1)
-            u = u + F.pad(self.weights[table.name][rows], (table.channels.start, u.shape[1] - table.channels.stop))
-        return u
+        return self._copy(logits, tokens) if self.config.copy_length else logits
 
     def _run_block(self, name: str, u: Tensor) -> Tensor:
         a = self._lif(f"{name}.input", self._conv(f"{name}.conv", self._norm(u)))
@@ -95,8 +88,8 @@ class DenseModel:
         y, self._states[name] = fast_weights(x[None], self._states.get(name, empty))
         return y[0]
 
-    def _copy(self, tokens: Tensor) -> Tensor:
+    def _copy(self, logits: Tensor, tokens: Tensor) -> Tensor:
         head = CopyHead(self.config.copy_length)
         parameters = {name: self.weights[f"copy_head.{name}"] for name, _ in head.named_parameters()}
-        logits: Tensor = torch.func.functional_call(head, parameters, (tokens.T, tokens.shape[1]))
-        return logits.transpose(0, 1)
+        raised: Tensor = torch.func.functional_call(head, parameters, (logits.transpose(0, 1), tokens.T))
+        return raised.transpose(0, 1)

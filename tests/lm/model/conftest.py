@@ -11,22 +11,20 @@ import pytest
 import torch
 
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 FULL_CONFIG = ModelConfig(
-    d_model=48, d_ff=64, num_layers=2, ngram_rows=64, ngram_dim=16, column_embedding=True, fast_weight_heads=2
-)
-LIF_CONFIG = ModelConfig(
+    vocab_size=VOCAB_SIZE,
+    merges=TOKENIZER.to_base64(),
     d_model=48,
+    embedding_divisor=2,
     d_ff=64,
     num_layers=2,
-    max_event=1,
-    gate=False,
-    norm=False,
-    ngram_order=1,
-    word_embedding=False,
-    copy_length=0,
+    fast_weight_heads=2,
 )
-"""Binary spikes, and no gate, norms, tables, fast weights or copy head."""
+"""Every component, a narrow embedding, and a tokenizer with merges that leaves some IDs unused."""
+LIF_CONFIG = ModelConfig(d_model=48, d_ff=64, num_layers=2, max_event=1, gate=False, norm=False, copy_length=0)
+"""Bytes and binary spikes, and no gate, norms, fast weights or copy head."""
 CONFIGS = {"full": FULL_CONFIG, "lif": LIF_CONFIG}
 VARIANTS = {
     **CONFIGS,
@@ -36,7 +34,7 @@ VARIANTS = {
     "no-norm": FULL_CONFIG.replace(norm=False),
     "no-memory": FULL_CONFIG.replace(fast_weight_heads=0),
     "dense": FULL_CONFIG.replace(density=1.0),
-    "column-only": FULL_CONFIG.replace(conv_size=1, ngram_order=1, word_embedding=False, copy_length=0),
+    "no-context": FULL_CONFIG.replace(conv_size=1, copy_length=0, embedding_divisor=1),
 }
 """Every switch is on in some of these configs and off in others."""
 
@@ -48,7 +46,7 @@ def config(request: pytest.FixtureRequest) -> ModelConfig:
 
 @pytest.fixture(scope="session")
 def tokens() -> npt.NDArray[np.int64]:
-    """Return sequences of real text, [B, L]."""
+    """Return sequences of real text, [B, L]. Its tokens are single bytes, which every tokenizer has."""
     text = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
     starts = np.random.default_rng(5).integers(0, len(text) - 96, 24)
     return text[starts[:, None] + np.arange(96)].astype(np.int64)

@@ -25,7 +25,7 @@ CONFIGS = {
     "lif": VARIANTS["lif"],
     "no-gate": FULL_CONFIG.replace(num_layers=1, gate=False, conv_size=2, fast_weight_heads=1, max_event=127),
     "no-norm": FULL_CONFIG.replace(num_layers=1, norm=False, density=1.0, copy_length=1),
-    "column-only": VARIANTS["column-only"].replace(num_layers=1, fast_weight_heads=0),
+    "no-context": VARIANTS["no-context"].replace(num_layers=1, fast_weight_heads=0),
 }
 
 
