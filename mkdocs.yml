@@ -118,6 +118,7 @@ nav:
           - design/store.md
           - design/restore-points.md
           - design/model-file.md
+          - design/tokenizer.md
           - design/bucket.md
           - design/limits.md
   - Results:
