@@ -17,10 +17,9 @@ from blake3 import blake3
 
 from benchmarks.common.report import Report
 from benchmarks.swarm.support import partition_processes
-from benchmarks.swarm.support.emulation import Floats, Task
+from benchmarks.swarm.support.emulation import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.partition_emulation import Recording, Sealers, heal, train_apart
-from spikemesh.lm.data import Corpus, sample_batch
-from spikemesh.lm.model import initialize
+from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.utils.system import keep_freed_memory
@@ -51,8 +50,8 @@ class Scorer:
 def make_task(seed: int) -> Task:
     config, train_config, outer_config = load_preset("nano", {})
     corpus = Corpus.standard_library()
-    sample = sample_batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
-    return Task(initialize(config, sample[:, :-1], seed=0), corpus, train_config, outer_config, seed)
+    model = initialize_on_text(config, corpus.train_text, train_config.seq_len)
+    return Task(model, corpus, train_config, outer_config, seed)
 
 
 def report_cell(report: Report, name: str, scorer: Scorer, sides: Sequence[Floats], healed: Floats, note: str) -> None:

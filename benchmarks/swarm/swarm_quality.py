@@ -21,7 +21,8 @@ from typing import Any
 from benchmarks.common.report import Report
 from spikemesh.lm.presets import DEFAULT_PRESET
 
-MAX_LOSS_BPB = 1.52
+MAX_LOSS_BPB = 1.486
+"""The loss of the last demo whose model read bytes."""
 MAX_WORKER_BYTES = 1_081_344
 """The training bytes of the busiest worker at commit 3c2b780f. The loss target applies to a run of this length."""
 
@@ -54,14 +55,15 @@ def report_demo(report: Report, name: str, run: dict[str, Any]) -> None:
     digests = {volunteer["digest"] for volunteer in volunteers}
     report.at_most(f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(volunteers)} volunteers")
     is_default = report.arguments.preset == DEFAULT_PRESET
-    worker_bytes = [volunteer["num_tokens"] for volunteer in volunteers]
+    worker_bytes = [volunteer["num_bytes"] for volunteer in volunteers]
     note = f"the busiest volunteer; {sum(worker_bytes):,} in all"
     max_bytes = MAX_WORKER_BYTES if is_default else None
     report.at_most(f"{name}.training_bytes", max(worker_bytes), "bytes", target=max_bytes, note=note)
     target = MAX_LOSS_BPB * math.log(2) if is_default else 2.0
     report.at_most(f"{name}.loss.merged", merged, nats, target=target, note=f"bigram: {run['bigram_loss_nats']:.3f}")
     for kind, baseline in run["baselines"].items():
-        report.record(f"{name}.loss.{kind}", baseline["loss_nats"], nats, note=f"{baseline['num_tokens']:,} tokens")
+        note = f"{baseline['num_tokens']:,} tokens, {baseline['num_bytes']:,} bytes"
+        report.record(f"{name}.loss.{kind}", baseline["loss_nats"], nats, note=note)
     single, centralized = (run["baselines"][kind]["loss_nats"] for kind in ("single_worker", "centralized"))
     report.at_least(f"{name}.gain", single - merged, nats, target=0.08, note="over the single-worker baseline")
     report.at_least(

@@ -15,10 +15,10 @@ from spikemesh.lm.presets import load_preset
 
 
 def make_task(num_steps: int) -> Task:
-    """Return the task with `nano`'s batches, and with rounds of `attach`'s default length."""
+    """Return the task with batches of 4 x 256 bytes, and with rounds of `attach`'s default length."""
     sync_every = AttachConfig().sync_every
     overrides = {"train.inner_steps": sync_every, "train.num_rounds": -(-num_steps // sync_every)}
-    _, train_config, outer_config = load_preset("nano", overrides)
+    _, train_config, outer_config = load_preset("nano", overrides | {"train.batch_size": 4, "train.seq_len": 256})
     return Task(Transformer(Shape(), seed=0), Corpus.load(DICTIONARY), train_config, outer_config)
 
 

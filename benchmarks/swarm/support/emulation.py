@@ -28,8 +28,10 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import compress
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation, skip_to_swarm
-from spikemesh.lm.data import Corpus, Text, sample_batch, take_eval_sequences
-from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Corpus, Text, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
 from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
@@ -55,7 +57,7 @@ class Worker(Protocol):
 
 
 class TransformerWorker(LocalModel):
-    """Trains a plain transformer with `torch.optim.AdamW`, as a user's own training loop would."""
+    """Trains a plain transformer on bytes with `torch.optim.AdamW`, as a user's own training loop would."""
 
     def __init__(self, model: Transformer, config: TrainConfig, outer: OuterConfig, text: Text, seed: int) -> None:
         self.learner = Learner(self, OuterOptimizer(ParameterVector(model), outer), RoundLength(config.inner_steps))
@@ -66,8 +68,9 @@ class TransformerWorker(LocalModel):
         ]
         self.optimizer = torch.optim.AdamW(groups, lr=TRANSFORMER_LR, betas=(0.9, config.beta2))
         self._config = config
+        tokenized = TokenizedText(text, Tokenizer())
         self._batches = (
-            sample_batch(text, seed=seed, step=step, batch_size=config.batch_size, seq_len=config.seq_len)
+            sample_batch(tokenized, seed=seed, step=step, batch_size=config.batch_size, seq_len=config.seq_len)
             for step in range(config.num_steps)
         )
 
@@ -98,8 +101,16 @@ class TransformerWorker(LocalModel):
 
 
 def _compute_transformer_loss(model: nn.Module, sequences: npt.NDArray[np.int64]) -> Tensor:
-    tokens = torch.from_numpy(sequences)
+    tokens = torch.from_numpy(np.where(sequences == END_OF_TEXT, ord("\n"), sequences))  # It reads only bytes.
     return F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+
+
+def initialize_on_text(config: ModelConfig, text: Text, seq_len: int) -> SpikingLM:
+    """Learn a tokenizer from `text` as `spikemesh init` does, and return a model that is calibrated on that text."""
+    config = add_tokenizer(config, text)
+    tokenized = TokenizedText(text, config.tokenizer)
+    sample = sample_batch(tokenized, seed=7, step=1_000_000, batch_size=16, seq_len=seq_len)
+    return initialize(config, sample[:, :-1], seed=0)
 
 
 @dataclass(frozen=True)
@@ -141,7 +152,9 @@ class Task:
         ParameterVector(self.model).copy_(theta)
         if isinstance(self.model, SpikingLM):
             return held_out_loss(self.model, self.corpus)
-        rows = take_eval_sequences(self.corpus.held_out_text, num_bytes=EVAL_BYTES, seq_len=self.train_config.seq_len)
+        text = TokenizedText(self.corpus.held_out_text, Tokenizer())
+        seq_len = self.train_config.seq_len
+        rows = take_eval_sequences(text, num_sequences=EVAL_BYTES // seq_len, seq_len=seq_len)
         with torch.no_grad():
             batches = np.array_split(rows, math.ceil(len(rows) / MAX_MICRO_BATCH))
             return sum(_compute_transformer_loss(self.model, batch).item() * len(batch) for batch in batches) / len(

@@ -22,8 +22,7 @@ from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import NO_DELAYS, Delays, Floats, Task
 from spikemesh.diloco.outer import step
-from spikemesh.lm.data import Corpus, sample_batch
-from spikemesh.lm.model import initialize
+from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW
 from spikemesh.run.folder import RunFolder
@@ -96,7 +95,7 @@ class Run:
         config, train_config, _ = load_preset(PRESET, self.overrides)
         inputs = asdict(self) | {"topk": str(self.topk), "model": PRESET, "train": train_config.to_dict()}
         del inputs["seed"]  # It is part of the name.
-        inputs["config"] = config.to_dict()
+        inputs["config"] = config.to_dict()  # It has no merges yet. They follow from the text and `vocab_size`.
         if self.method not in ("centralized", "diloco", "sparseloco"):
             inputs["outer"] = {
                 "weight": step.compute_update_weight(float(self.topk), self.volunteers),
@@ -125,8 +124,7 @@ def _train(run: Run) -> dict[str, Any]:
     start_s = time.monotonic()
     corpus = _load_corpus()
     config, train_config, outer_config = load_preset(PRESET, run.overrides)
-    sample = sample_batch(corpus.train_text, seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
-    model = initialize(config, sample[:, :-1], seed=0)
+    model = emulation.initialize_on_text(config, corpus.train_text, train_config.seq_len)
     task = Task(model, corpus, train_config, outer_config, run.seed, in_background=run.method in DELAYS)
     theta, sent_bytes = _train_processes(run) if run.method == "processes" else _emulate(run, task)
     return {

@@ -18,8 +18,9 @@ from benchmarks.model.support.processes import LOCAL, create_run
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats
 from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS, start_together
-from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
-from spikemesh.lm.model import SpikingLM, initialize
+from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.run.folder import RunFolder
@@ -50,15 +51,14 @@ class ThreeTexts:
     def emulate(self, *, is_mixed: bool, slowdown: float) -> float:
         """Return the final loss of an emulated swarm."""
         config, train_config, outer_config = PRESET
-        sample = sample_batch(self._mixed[0], seed=7, step=1_000_000, batch_size=16, seq_len=train_config.seq_len)
-        model = initialize(config, sample[:, :-1], seed=0)
+        model = emulation.initialize_on_text(config, self._mixed[0], train_config.seq_len)
         task = emulation.Task(model, self._corpora[0], train_config, outer_config)
         texts = self._mixed if is_mixed else self._sources
         workers = [task.make_worker(text, index, train_config) for index, text in enumerate(texts)]
         volunteers = emulation.stagger(workers, train_config.inner_steps)
         volunteers[0].step_duration *= slowdown
         *_, last = emulation.run_swarm(volunteers, train_config, LATENCY_STEPS)
-        return self._score(last.theta)
+        return self._score(model.config, last.theta)
 
     def run_processes(self, slowdown: float) -> tuple[float, list[int]]:
         """Return the final loss of three `spikemesh join` processes, and each one's number of updates."""
@@ -76,14 +76,18 @@ class ThreeTexts:
                 start_together(volunteers)
                 _slow_down_until_done(volunteers, slowdown)
             merged = read_merged_weights(volunteers[0].folder.path)
-            return self._score(merged.theta), sorted(merged.records.counts.values())
+            config = read_model_config(volunteers[0].folder.read_genesis())
+            return self._score(config, merged.theta), sorted(merged.records.counts.values())
 
-    def _score(self, theta: Floats) -> float:
+    def _score(self, config: ModelConfig, theta: Floats) -> float:
         """Return the mean held-out loss on the three sources, in bits per byte."""
-        model = SpikingLM.from_flat(PRESET.model, theta)
+        model = SpikingLM.from_flat(config, theta)
+        seq_len = PRESET.train.seq_len
         losses = []
         for corpus in self._corpora:
-            rows = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=PRESET.train.seq_len)
+            text = TokenizedText(corpus.held_out_text, config.tokenizer)
+            num_sequences = HELD_OUT_BYTES // text.estimate_bytes(seq_len)
+            rows = take_eval_sequences(text, num_sequences=num_sequences, seq_len=seq_len)
             losses.append(nats_to_bits(evaluate_loss(model, rows)))
         return statistics.mean(losses)
 

@@ -11,10 +11,11 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
-from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.model.weights import Floats
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train import TrainConfig, Trainer
 from tests.lm.model.conftest import LIF_CONFIG
 
@@ -28,7 +29,12 @@ def text() -> Bytes:
 
 @pytest.fixture(scope="session")
 def config() -> ModelConfig:
-    return LIF_CONFIG.replace(num_layers=1)
+    return LIF_CONFIG.replace(num_layers=1, vocab_size=BYTE_VOCAB_SIZE, merges="", embedding_divisor=1)
+
+
+@pytest.fixture(scope="session")
+def tokenized(config: ModelConfig, text: Bytes) -> TokenizedText:
+    return TokenizedText(text, config.tokenizer)
 
 
 @pytest.fixture(scope="session")
@@ -44,9 +50,9 @@ def train_config() -> TrainConfig:
 
 
 @pytest.fixture(scope="session")
-def initial_weights(config: ModelConfig, text: Bytes) -> Floats:
+def initial_weights(config: ModelConfig, tokenized: TokenizedText) -> Floats:
     torch.set_num_threads(1)
-    sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    sample = sample_batch(tokenized, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
     return ParameterVector(initialize(config, sample, seed=2))[:]
 
 

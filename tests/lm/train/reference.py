@@ -6,12 +6,12 @@ from torch import Tensor, nn
 
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import AdamW, TrainConfig
-from spikemesh.lm.train.step import clip_and_step, next_byte_loss
+from spikemesh.lm.train.step import clip_and_step, next_token_loss
 
 
 def train_step(model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig) -> float:
-    """Take one optimizer step on the next-byte loss of `sequences` [B, L + 1], and return that loss."""
-    loss = next_byte_loss(model, sequences)
+    """Take one optimizer step on `sequences` [B, L + 1], and return their loss in nats per token."""
+    loss, _ = next_token_loss(model, sequences)
     loss.backward()
     grad_norm = nn.utils.get_total_norm([values.grad for values in model.parameters() if values.grad is not None])
     clip_and_step(model, optimizer, grad_norm, lr, train_config)

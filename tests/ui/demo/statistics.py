@@ -45,6 +45,7 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
             step=240,
             num_tokens=10**6,
             tokens_per_s=10_432.0,
+            bytes_per_s=27_800.0,
             loss=loss,
             metrics={"spike_rate": 0.093},
             progress=progress,

@@ -23,7 +23,10 @@ RESULTS = Results(
     num_rounds=9,
     num_parameters=1000,
     density=0.25,
-    workers=[WorkerResult(name=name, digest=EQUAL, num_tokens=9, num_starts=1, peak_rss_bytes=1) for name in NAMES],
+    workers=[
+        WorkerResult(name=name, digest=EQUAL, num_tokens=9, num_bytes=25, num_starts=1, peak_rss_bytes=1)
+        for name in NAMES
+    ],
     loss_nats=1.25,
     bigram_loss_nats=2.5,
     encoded_bytes_per_parameter=0.25,
@@ -87,7 +90,7 @@ def test_public_dashboard_without_token_is_refused_before_writing(tmp_path: Path
 
 @pytest.mark.parametrize(("centralized_nats", "closed"), [(1.0, "75 %"), (2.0, ""), (3.0, "")])
 def test_gap_is_shown_only_if_centralized_training_is_better(centralized_nats: float, closed: str) -> None:
-    single, centralized = (Baseline(loss_nats=loss, num_tokens=1) for loss in (2.0, centralized_nats))
+    single, centralized = (Baseline(loss_nats=loss, num_tokens=1, num_bytes=3) for loss in (2.0, centralized_nats))
     results = msgspec.structs.replace(RESULTS, baselines=Baselines(single_worker=single, centralized=centralized))
     rows = dict(describe_results(results))
     assert "Centralized" in rows and rows.get("Gap closed", "")[:4] == closed

@@ -38,6 +38,7 @@ class _StepTotals:
 
     num_steps: int = 0
     num_tokens: int = 0
+    num_bytes: int = 0
     loss: float | None = None
     is_loss_finite: bool = True
     metrics: dict[str, float] = field(default_factory=dict)
@@ -45,6 +46,7 @@ class _StepTotals:
     def add(self, report: StepReport) -> None:
         self.num_steps += 1
         self.num_tokens += report.num_tokens
+        self.num_bytes += report.num_bytes
         # JSON cannot hold a number that is not finite.
         self.metrics = {name: value for name, value in report.metrics.items() if math.isfinite(value)}
         if report.loss is None:
@@ -61,6 +63,7 @@ class _RoundStart(NamedTuple):
     round: int = 0
     num_steps: int = 0
     num_tokens: int = 0
+    num_bytes: int = 0
     time_s: float = 0.0
 
 
@@ -157,6 +160,7 @@ class Worker:
             step=totals.num_steps,
             num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
+            bytes_per_s=self._throughput.bytes_per_s,
             loss=totals.loss,
             held_out_loss=losses[-1].loss_nats if losses else None,
             eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self._has_fixed_end else None,
@@ -190,8 +194,15 @@ class Worker:
     @property
     def dataset(self) -> DatasetStatistics | None:
         """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
+        if self._dataset is None:
+            return None
         totals = self._totals
-        return self._dataset and self._dataset.add_progress(totals.num_steps, totals.num_tokens, self.detector.losses)
+        return self._dataset.add_progress(
+            num_steps=totals.num_steps,
+            num_tokens=totals.num_tokens,
+            num_bytes=totals.num_bytes,
+            losses=self.detector.losses,
+        )
 
     # --- In the loop's threads
 
@@ -211,6 +222,7 @@ class Worker:
             round=self.rounds.num_completed,
             num_steps=self._totals.num_steps,
             num_tokens=self._totals.num_tokens,
+            num_bytes=self._totals.num_bytes,
             time_s=self._node.clock.monotonic_s(),
         )
 
@@ -220,6 +232,10 @@ class Worker:
     def end_round(self) -> None:
         """Record the speed of training since `start_round`."""
         start = self._round_start
-        num_steps = self._totals.num_steps - start.num_steps
-        num_tokens = self._totals.num_tokens - start.num_tokens
-        self._throughput.record_round(num_steps, num_tokens, self._node.clock.monotonic_s() - start.time_s)
+        totals = self._totals
+        self._throughput.record_round(
+            num_steps=totals.num_steps - start.num_steps,
+            num_tokens=totals.num_tokens - start.num_tokens,
+            num_bytes=totals.num_bytes - start.num_bytes,
+            duration_s=self._node.clock.monotonic_s() - start.time_s,
+        )

@@ -167,7 +167,7 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
                 summary += f" (held-out {stats.loss_unit.format_value(worker.held_out_loss)})"
             yield summary
         if worker.state == "training" and worker.tokens_per_s:
-            yield f"{worker.tokens_per_s:.0f} tokens/s"
+            yield worker.describe_speed()
     yield format_count(stats.num_peers, "peer")
     yield format_count(stats.num_updates, "update")
     yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

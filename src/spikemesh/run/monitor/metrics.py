@@ -49,6 +49,8 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
     yield "train_rounds", worker.round, "Completed rounds."
     yield "train_tokens_per_second", worker.tokens_per_s, "Training speed."
+    if worker.bytes_per_s:
+        yield "train_text_bytes_per_second", worker.bytes_per_s, "Training speed in bytes of text."
     for name, value in worker.metrics.items():
         yield f"train_{name}", value, "A metric that the latest training step has reported."
     yield "train_unpublished_updates_total", worker.num_unpublished, "Own updates that were withheld or refused."

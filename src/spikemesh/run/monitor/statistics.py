@@ -20,7 +20,7 @@ from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes
 
 STATUS_NAME = "status.json"
 MAX_LOSSES = 64
@@ -43,21 +43,26 @@ class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     num_steps: int = 0
     num_tokens: int = 0
+    num_trained_bytes: int = 0
+    """The size of the text of those tokens. Text that was read twice counts twice."""
     coverage: float = 0.0
     """Expected fraction of the bytes that were sampled at least once, assuming uniform sampling."""
     loss_curve_nats: tuple[LossPoint, ...] = ()
     """The merged model's held-out losses, oldest first and spread evenly over the run."""
 
-    def add_progress(self, num_steps: int, num_tokens: int, losses: Iterable[LossPoint]) -> DatasetStatistics:
-        """Return a copy with more steps, tokens and losses. Random sampling misses a byte with probability e^(-t/n).
+    def add_progress(
+        self, *, num_steps: int, num_tokens: int, num_bytes: int, losses: Iterable[LossPoint]
+    ) -> DatasetStatistics:
+        """Return a copy with more losses, and with more steps, which have read `num_tokens` of `num_bytes` in total.
 
-        Here t is the number of tokens, each of which is one byte, and n is `num_bytes`.
+        Sampling t bytes at random from a text of n bytes misses a given byte with probability e^(-t/n).
         """
         return msgspec.structs.replace(
             self,
             num_steps=self.num_steps + num_steps,
             num_tokens=self.num_tokens + num_tokens,
-            coverage=1 - (1 - self.coverage) * math.exp(-num_tokens / self.num_bytes),
+            num_trained_bytes=self.num_trained_bytes + num_bytes,
+            coverage=1 - (1 - self.coverage) * math.exp(-num_bytes / self.num_bytes),
             loss_curve_nats=downsample_losses((*self.loss_curve_nats, *losses)),
         )
 
@@ -114,6 +119,8 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     pause_reason: Notice | None = None
     """Why training is paused. It is None in the other states."""
     step: int = 0
+    bytes_per_s: float = 0.0
+    """The speed in bytes of text, which does not depend on the tokenizer. It is 0 for an attached model."""
     loss: float | None = None
     """Moving average of the training loss on this node's data."""
     held_out_loss: float | None = None
@@ -128,6 +135,11 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The current problems of training, most serious first."""
     restart_hint: str = ""
     """How to continue after the node has stopped, if not with `spikemesh join`."""
+
+    def describe_speed(self) -> str:
+        """Return the speed as `2400 tokens/s (6.40 kB/s of text)`, or only in tokens if the bytes are unknown."""
+        speed = f"{self.tokens_per_s:.0f} tokens/s"
+        return f"{speed} ({format_bytes(self.bytes_per_s)}/s of text)" if self.bytes_per_s else speed
 
 
 class BucketStatistics(msgspec.Struct, frozen=True, kw_only=True):

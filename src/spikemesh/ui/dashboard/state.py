@@ -97,6 +97,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     num_rounds: int | None = None
     eta_s: float | None = None
     tokens_per_s: float | None = None
+    bytes_per_s: float | None = None
     metrics: dict[str, float] = {}
     """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
@@ -213,6 +214,7 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         num_rounds=worker.num_rounds if worker else None,
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
+        bytes_per_s=training.bytes_per_s if training else None,
         metrics=training.metrics if training else {},
         numbers=numbers,
     )

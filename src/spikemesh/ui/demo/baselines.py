@@ -17,7 +17,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from spikemesh.lm.data import Corpus
+from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss
@@ -32,10 +32,11 @@ BASELINE_SEED = 7_777
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
-    """A baseline's held-out loss in nats per byte, and the number of tokens that it trained on."""
+    """A baseline's held-out loss in nats per byte, and the tokens and bytes of text that it trained on."""
 
     loss_nats: float
     num_tokens: int
+    num_bytes: int
 
 
 class Baselines(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,16 +56,20 @@ def train_baselines(
         config = run_config.replace(batch_size=num_shards * run_config.batch_size)
         tensors = read_initial_tensors(founder.path, genesis, [INITIAL_WEIGHTS_KEY])
         model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
+        text = TokenizedText(corpus.get_shard(0, NUM_SHARDS // num_shards), model.config.tokenizer)
         # The runner draws the batches, and carries the neurons' state between them (truncated BPTT).
-        runner = TBPTTRunner(corpus.get_shard(0, NUM_SHARDS // num_shards), config, seed=BASELINE_SEED + seed)
+        runner = TBPTTRunner(text, config, seed=BASELINE_SEED + seed)
         optimizer = AdamW(model, config)
         step_tokens = config.batch_size * config.seq_len
         num_steps = math.ceil(num_tokens / step_tokens)
         progress.begin(f"training the {name} baseline", num_steps, "steps")
+        num_bytes = 0
         for step in range(num_steps):
-            runner.train_step(model, optimizer, step, config.lr_at(step / num_steps))
+            report = runner.train_step(model, optimizer, step, config.lr_at(step / num_steps))
+            num_bytes += report.num_bytes
             progress.advance(1)
-        return Baseline(loss_nats=held_out_loss(model, corpus, progress), num_tokens=num_steps * step_tokens)
+        loss_nats = held_out_loss(model, corpus, progress)
+        return Baseline(loss_nats=loss_nats, num_tokens=num_steps * step_tokens, num_bytes=num_bytes)
 
     return Baselines(
         single_worker=train("single-worker", 1, max(worker_tokens)),

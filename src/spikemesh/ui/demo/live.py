@@ -60,7 +60,8 @@ def show_swarm() -> Iterator[SwarmDisplay]:
 
 def render_table(rows: Sequence[Row]) -> Table:
     """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
-    table = Table("worker", "state", "", "round", "loss (bpb)", "tokens/s", "digest", box=None, header_style="dim")
+    headers = ("worker", "state", "", "round", "loss (bpb)", "tokens/s", "bytes/s", "digest")
+    table = Table(*headers, box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:
             table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
@@ -68,10 +69,11 @@ def render_table(rows: Sequence[Row]) -> Table:
         table.add_row(
             name,
             Text(status.state, "green"),
-            ProgressBar(total=1, completed=status.progress, width=12),
+            ProgressBar(total=1, completed=status.progress, width=10),
             f"{status.round}/{status.num_rounds}",
             "–" if status.loss is None else format_bpb(status.loss),
             format_compact(status.tokens_per_s),
+            format_compact(status.bytes_per_s),
             Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
         )
     return table

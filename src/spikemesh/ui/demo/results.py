@@ -21,11 +21,12 @@ from spikemesh.lm.loading import load_model_file
 from spikemesh.lm.train import TrainConfig, bigram_loss, held_out_loss
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.demo.baselines import Baselines
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES
 from spikemesh.ui.display.formatting import format_bpb, format_compact, format_percent
 from spikemesh.utils.progress import SILENT, Progress
-from spikemesh.utils.units import format_duration
+from spikemesh.utils.units import format_bytes, format_duration
 
 SAMPLE_PROMPT = b"def "
 SAMPLE_BYTES = 200
@@ -34,11 +35,12 @@ FP32_BYTES = 4
 
 
 class WorkerResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One worker's final state. `num_tokens` counts the tokens of its updates in the merged model."""
+    """One worker's final state. `num_tokens` and `num_bytes` measure the text of its updates in the merged model."""
 
     name: str
     digest: str
     num_tokens: int
+    num_bytes: int
     num_starts: int
     peak_rss_bytes: int
 
@@ -100,6 +102,7 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
                 name=name,
                 digest=node.digest,
                 num_tokens=tokens[node.id],
+                num_bytes=_estimate_bytes(node, tokens[node.id]),
                 num_starts=node.num_starts,
                 peak_rss_bytes=node.peak_rss_bytes,
             )
@@ -113,16 +116,29 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     )
 
 
+def _estimate_bytes(node: NodeStatistics, num_tokens: int) -> int:
+    """Convert some of a worker's tokens to bytes, at the mean size of all its tokens. Updates record only tokens."""
+    dataset = node.dataset
+    if dataset is None or dataset.num_tokens == 0:
+        return 0
+    return round(num_tokens * dataset.num_trained_bytes / dataset.num_tokens)
+
+
+def _describe_text(num_tokens: int, num_bytes: int) -> str:
+    return f"{format_compact(num_tokens)} tokens ({format_bytes(num_bytes)} of text)"
+
+
 def describe_results(results: Results) -> list[tuple[str, str]]:
     """Return (label, text) rows for the terminal and the HTML report."""
-    tokens = format_compact(sum(worker.num_tokens for worker in results.workers))
+    num_tokens = sum(worker.num_tokens for worker in results.workers)
+    num_bytes = sum(worker.num_bytes for worker in results.workers)
     digest = results.workers[0].digest[:12]
     encoded = results.encoded_bytes_per_parameter
     loss = format_bpb(results.loss_nats)
     bigram = format_bpb(results.bigram_loss_nats)
     rows = [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
-        ("Training", f"{results.num_rounds} rounds, {tokens} tokens"),
+        ("Training", f"{results.num_rounds} rounds, {_describe_text(num_tokens, num_bytes)}"),
         ("Wall time", format_duration(results.wall_s)),
         ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
         ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),
@@ -139,8 +155,8 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
         ("Single worker", single, "with one data shard"),
         ("Centralized", centralized, "with four times the batch size"),
     ):
-        tokens = format_compact(baseline.num_tokens)
-        rows.append((label, f"{format_bpb(baseline.loss_nats)} bpb on {tokens} tokens, {setup}"))
+        text = _describe_text(baseline.num_tokens, baseline.num_bytes)
+        rows.append((label, f"{format_bpb(baseline.loss_nats)} bpb on {text}, {setup}"))
     gap_nats = single.loss_nats - centralized.loss_nats
     if gap_nats > 0:
         closed = format_percent((single.loss_nats - results.loss_nats) / gap_nats, 0)

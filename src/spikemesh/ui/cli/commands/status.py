@@ -201,7 +201,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
 
 def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: bool) -> str:
     has_speed = is_running and worker.state == "training" and worker.tokens_per_s
-    speed = f", {worker.tokens_per_s:.0f} tokens/s" if has_speed else ""
+    speed = f", {worker.describe_speed()}" if has_speed else ""
     loss = "" if worker.loss is None else f", loss {unit.format(worker.loss)}"
     is_state_current = is_running or worker.state == "done"  # A stopped node may have last saved "training".
     state = f"{worker.state}, " if is_state_current else ""
@@ -214,7 +214,7 @@ def _build_dataset_rows(dataset: DatasetStatistics, num_final_updates: int | Non
     shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
     source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
     coverage = format_percent(dataset.coverage, 0)
-    epochs = dataset.num_tokens / dataset.num_bytes
+    epochs = dataset.num_trained_bytes / dataset.num_bytes
     yield "dataset", f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
     if dataset.loss_curve_nats:
         losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]

@@ -124,6 +124,7 @@ function showNode() {
     ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
     numbers.num_tokens && ["Merged tokens", formatCount(numbers.num_tokens)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
+    node.bytes_per_s && ["Text read", `${formatBytes(node.bytes_per_s)}/s`],
     ...Object.entries(node.metrics).map(([name, value]) => [formatLabel(name), value.toPrecision(3)]),
     node.is_running && ["Peers", whole.format(node.num_peers), describeRoutes(node)],
     ["Digest", element("code", {}, node.digest || NO_VALUE)],
