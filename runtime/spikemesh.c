@@ -823,6 +823,7 @@ SM_API size_t sm_encode(const sm_tokenizer *tokenizer, const uint8_t *text, size
     return num_tokens;
 }
 
+// Each call of the recursion gives at least one byte, so it is at most SM_MAX_TOKEN_BYTES calls deep.
 SM_API int sm_decode(const sm_tokenizer *tokenizer, int token, uint8_t *bytes) {
     if (token < 0 || token == SM_END_OF_TEXT || token >= FIRST_MERGED_TOKEN + tokenizer->num_merges) return 0;
     if (token < SM_END_OF_TEXT) {
@@ -839,12 +840,17 @@ SM_API const sm_tokenizer *sm_get_tokenizer(const sm_model *model) { return &mod
 // ---------------------------------------------------------------------------------------------------------------------
 // Scoring and sampling
 
-// Returns the logarithm of the sum of the exponentials of all logits. Subtracting it makes them log probabilities.
-static float sum_logits(const sm_model *model) {
+SM_API float sm_loss(const sm_model *model, int token) {
+    if (!is_token(model, token)) return INFINITY;
     const float *logits = model->logits;
     int size = model->config.vocab_size;
     float highest = logits[0];
     for (int i = 1; i < size; i++) highest = logits[i] > highest ? logits[i] : highest;
+    // `exponential` would hide a NaN, and a damaged model must not get a good loss.
+    int has_nan = 0;
+    for (int i = 0; i < size; i++) has_nan |= logits[i] != logits[i];
+    if (has_nan) return NAN;
+
     enum { NUM_SUMS = 32 };  // See `normalize`.
     float sums[NUM_SUMS] = {0};
     int i = 0;
@@ -854,11 +860,8 @@ static float sum_logits(const sm_model *model) {
     float total = 0;
     for (; i < size; i++) total += exponential(logits[i] - highest);
     for (int k = 0; k < NUM_SUMS; k++) total += sums[k];
-    return highest + logf(total);
-}
-
-SM_API float sm_loss(const sm_model *model, int token) {
-    return is_token(model, token) ? sum_logits(model) - model->logits[token] : INFINITY;
+    // Subtract first. Added to a huge logit, the logarithm would be rounded away, and the loss would be 0.
+    return logarithm(total) + (highest - logits[token]);
 }
 
 // Returns whether a token may be sampled next, if it must begin with `prefix`.
@@ -922,8 +925,7 @@ static float draw_uniform(uint64_t *state) {
     return (float)((bits >> 40) + 1) / (1 << 24);
 }
 
-// Sorts candidates by falling logit, and in a tie by rising token. Unlike qsort, this Shell sort never allocates
-// memory.
+// Sorts candidates by falling logit, and in a tie by rising token. Unlike qsort, a Shell sort never allocates memory.
 static void sort_by_logit(Candidate *candidates, int count) {
     for (int gap = count / 3 + 1;; gap = gap / 3 + 1) {
         for (int i = gap; i < count; i++) {
@@ -965,14 +967,17 @@ SM_API int sm_sample(sm_model *model, sm_sampler *sampler) {
 
 enum { SPLIT_CONTEXT_BYTES = 64 };  // Only this many of a prompt's last bytes decide where it is split.
 
-// Returns whether any token begins with the `size` bytes at `prefix`.
-static bool begins_token(const sm_model *model, const uint8_t *prefix, size_t size) {
-    uint8_t bytes[SM_MAX_TOKEN_BYTES];
-    for (int token = 0; token < model->config.vocab_size; token++) {
-        size_t token_size = (size_t)sm_decode(&model->tokenizer, token, bytes);
-        if (token_size >= size && memcmp(bytes, prefix, size) == 0) return true;
+// Returns a mask in which bit n - 1 says whether any token begins with the last n bytes of a text.
+static uint32_t find_endings(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size) {
+    uint32_t endings = 0;
+    for (int token = 0; token < FIRST_MERGED_TOKEN + tokenizer->num_merges; token++) {
+        uint8_t bytes[SM_MAX_TOKEN_BYTES];
+        size_t token_size = (size_t)sm_decode(tokenizer, token, bytes);
+        for (size_t n = 1; n <= token_size && n <= size; n++) {
+            if (memcmp(bytes, text + size - n, n) == 0) endings |= (uint32_t)1 << (n - 1);
+        }
     }
-    return false;
+    return endings;
 }
 
 // Returns the loss of a new text that has the tokens of text[:split], and then any token that begins with the rest.
@@ -990,24 +995,34 @@ static float score_split(sm_model *model, const uint8_t *text, size_t split, siz
     int count = list_candidates(model, text + split, size - split);
     if (count == 0) return INFINITY;
     Candidate best = find_best(candidates, count);
-    return loss + sm_loss(model, best.token) - logf(sum_weights(candidates, count, best, 1.0f));
+    return loss + sm_loss(model, best.token) - logarithm(sum_weights(candidates, count, best, 1.0f));
 }
 
-SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t size) {
+// Returns the split with the lowest loss, for a prompt of at least one byte.
+static size_t find_best_split(sm_model *model, const uint8_t *prompt, size_t size) {
+    uint32_t endings = find_endings(&model->tokenizer, prompt, size);
+    size_t best_split = size - 1;         // Every byte is a token, so this split is always possible.
+    if (endings == 1) return best_split;  // There is no other, so the model need not be asked.
+
     size_t start = size > SPLIT_CONTEXT_BYTES ? size - SPLIT_CONTEXT_BYTES : 0;
-    size_t best_split = size;
     float best_loss = INFINITY;
-    for (size_t num_held = 1; num_held <= size && num_held <= SM_MAX_TOKEN_BYTES; num_held++) {
+    for (size_t num_held = 1; num_held <= SM_MAX_TOKEN_BYTES; num_held++) {
+        if (!(endings >> (num_held - 1) & 1)) continue;
         size_t split = size - num_held;
-        if (!begins_token(model, prompt + split, num_held)) continue;
         float loss = score_split(model, prompt + start, split - start, size - start);
         if (loss < best_loss) {
             best_loss = loss;
             best_split = split;
         }
     }
-    sm_reset(model);
     return best_split;
+}
+
+SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t size) {
+    bool may_end_within_token = size > 0 && model->tokenizer.num_merges > 0;
+    size_t split = may_end_within_token ? find_best_split(model, prompt, size) : size;
+    sm_reset(model);
+    return split;
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
@@ -1162,8 +1177,8 @@ static void load_embedding(Loader *loader, Embedding *embedding) {
 // because it begins with the index.
 static const uint8_t *take_rows(Loader *loader, int num_rows, int row_bytes, unsigned alignment) {
     const uint8_t *rows = take_tensor(loader, num_rows, row_bytes, alignment);
-    if (rows)
-        require(loader, rows - loader->tensors >= STRIP_BYTES, "the file is damaged: a matrix overlaps the index");
+    bool has_margin = rows && rows - loader->tensors >= STRIP_BYTES;
+    require(loader, has_margin, "the file is damaged: a matrix overlaps the index");
     return rows;
 }
 

@@ -1,18 +1,23 @@
 // Runs a spikemesh language model, one token at a time. It needs GCC or Clang and a little-endian CPU of 32 or 64 bits.
 //
 //     sm_model *model = sm_open(file, file_size, &error);
-//     size_t num_tokens = sm_encode(sm_get_tokenizer(model), prompt, prompt_size, tokens);
+//     const sm_tokenizer *tokenizer = sm_get_tokenizer(model);
+//     size_t num_tokens = sm_encode(tokenizer, prompt, prompt_size, tokens);
 //     sm_step(model, SM_END_OF_TEXT, false);
 //     for (size_t i = 0; i < num_tokens; i++) sm_step(model, tokens[i], false);
-//     for (;;) {
+//     sm_sampler sampler = {.temperature = 0.7f};
+//     for (int i = 0; i < 100; i++) {
 //         int token = sm_sample(model, &sampler);
 //         if (token == SM_END_OF_TEXT) break;
-//         int size = sm_decode(sm_get_tokenizer(model), token, bytes);
+//         uint8_t bytes[SM_MAX_TOKEN_BYTES];
+//         fwrite(bytes, 1, sm_decode(tokenizer, token, bytes), stdout);
 //         sm_step(model, token, true);
 //     }
 //
-// example.c is a whole program. An sm_model reads one text, and one thread at a time may use it. To read several texts
-// at once, open the same file several times.
+// example.c is a whole program, which also continues prompts that end within a word (see sm_split_prompt).
+//
+// An sm_model reads one text, and one thread at a time may use it. To read several texts at once, open the same file
+// several times.
 #ifndef SPIKEMESH_H
 #define SPIKEMESH_H
 
@@ -68,6 +73,7 @@ SM_API const sm_tokenizer *sm_get_tokenizer(const sm_model *model);
 SM_API size_t sm_encode(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens);
 
 // Writes up to SM_MAX_TOKEN_BYTES bytes of a token, and returns their number. They may end within a UTF-8 character.
+// The end-of-text token and IDs that the tokenizer lacks have no bytes.
 SM_API int sm_decode(const sm_tokenizer *tokenizer, int token, uint8_t *bytes);
 
 // Returns the size of the first word of a text. It depends only on the first SM_MAX_WORD_BYTES bytes. No token crosses
@@ -83,7 +89,8 @@ SM_API int sm_measure_word(const uint8_t *text, size_t size);
 // The next token without this flag, such as a user's reply, turns all earlier text into a prompt that it may copy from.
 SM_API const float *sm_step(sm_model *model, int token, bool is_generated);
 
-// Returns the loss, in nats, of the latest step's prediction if `token` comes next.
+// Returns the loss, in nats, of the latest step's prediction if `token` comes next. It is infinite if the model has no
+// such token, and NaN if any logit is NaN.
 SM_API float sm_loss(const sm_model *model, int token);
 
 typedef struct {
@@ -102,7 +109,9 @@ SM_API int sm_sample(sm_model *model, sm_sampler *sampler);
 // Returns how many bytes of a prompt to encode and read. Make the rest the sampler's prefix (token healing).
 //
 // A prompt may end in a blank or within a word, where the model has never seen a token end. This function lets the
-// model judge where the prompt's last token most probably begins. It takes about 100 steps, and then calls sm_reset.
+// model judge where the prompt's last token most probably begins, and then calls sm_reset. It reads the last 64 bytes
+// once for each possible split. Prose has a few such splits, and no prompt has more than SM_MAX_TOKEN_BYTES. A model
+// without merges needs no healing, and gets `size`.
 SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t size);
 
 // --- Looking inside. The counts start at sm_open or sm_reset.

@@ -7,17 +7,20 @@ from typing import get_args
 
 from spikemesh.lm.model import ModelConfig, write_model_file
 from spikemesh.lm.model.quantization import WeightFormat
+from tests.lm.inference.handmade import WITH_MERGES
 from tests.lm.inference.reference import make_random_weights
 
-BASE = ModelConfig(d_model=8, d_ff=8, density=0.5, ngram_rows=5, ngram_dim=3)
+BASE = ModelConfig(d_model=8, d_ff=8, density=0.5)
 CONFIGS = {
-    "smallest": BASE.replace(d_model=1, d_ff=1, density=1.0, conv_size=1, ngram_dim=1, copy_length=1),
-    "odd": BASE.replace(d_model=11, d_ff=5, density=1.0, gate=False, column_embedding=True, copy_length=255),
+    "smallest": BASE.replace(d_model=1, d_ff=1, density=1.0, conv_size=1, copy_length=1),
+    "odd": BASE.replace(d_model=11, d_ff=5, density=1.0, gate=False, copy_length=255, **WITH_MERGES),
     "wide": BASE.replace(d_model=3, d_ff=70, density=1.0),  # Even its 4-bit rows are longer than a cache line.
-    "groups": BASE.replace(d_model=12, density=0.25, num_layers=2, fast_weight_heads=2, column_embedding=True),
+    "groups": BASE.replace(
+        d_model=12, embedding_divisor=2, density=0.25, num_layers=2, fast_weight_heads=2, **WITH_MERGES
+    ),
     "large-events": BASE.replace(d_ff=24, max_event=127, norm=False, fast_weight_heads=1),
-    "binary": BASE.replace(max_event=1, gate=False, norm=False, ngram_order=1, word_embedding=False, copy_length=0),
-    "long-context": BASE.replace(d_model=4, ngram_order=32, conv_size=32),
+    "binary": BASE.replace(max_event=1, gate=False, norm=False, copy_length=0),
+    "long-context": BASE.replace(d_model=4, embedding_divisor=4, conv_size=32, **WITH_MERGES),
 }
 
 

@@ -30,10 +30,11 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
     """A model's loss on a dataset. `spikemesh eval --json` prints the same fields.
 
     Attributes:
-        bits_per_byte: The mean next-byte cross-entropy.
+        bits_per_byte: The total cross-entropy of all tokens, divided by `num_bytes`. It compares between tokenizers.
         word_perplexity: `2 ** (bits_per_byte * num_bytes / num_words)`. None if there are no words, or if the result
             is too large for a float, as for a language that is written without spaces.
         num_bytes: The number of bytes scored.
+        num_tokens: The number of tokens into which the model's tokenizer has cut these bytes.
         num_words: The number of words, which are separated by ASCII whitespace.
         num_documents: The number of files or table rows scored.
         skipped: The files in the dataset's folder that were not scored, with the reason for each.
@@ -42,6 +43,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
     bits_per_byte: float
     word_perplexity: float | None
     num_bytes: int
+    num_tokens: int
     num_words: int
     num_documents: int
     skipped: Mapping[str, str]
@@ -58,8 +60,8 @@ def evaluate(
     """Measure a model's loss on every byte of a dataset, without importing torch.
 
     Nothing is held out or deduplicated, so pass text that the model was not trained on. The model's state is carried
-    through each document (a file, or a row of a table) and reset between documents. A document's first byte is
-    predicted from a newline, as `generate` does for an empty prompt. The text need not fit in memory.
+    through each document (a file, or a row of a table) and reset between documents. A document's first token is
+    predicted from the end-of-text token, and its end is not scored. The text need not fit in memory.
 
     Args:
         source: A `Run`, a run's folder, or a model file.
@@ -103,6 +105,7 @@ def evaluate_weights(
         bits_per_byte=nats_to_bits(score.total_nats / score.num_bytes),
         word_perplexity=math.exp(nats_per_word) if nats_per_word < MAX_NATS_PER_WORD else None,
         num_bytes=score.num_bytes,
+        num_tokens=score.num_tokens,
         num_words=score.num_words,
         num_documents=score.num_documents,
         skipped=documents.skipped,

@@ -30,21 +30,22 @@ def generate(
 ) -> str:
     """Generate a continuation of `prompt` from a run's merged model or from a model file.
 
-    The model predicts one byte at a time. Generation does not import torch.
+    The model predicts one token at a time, and stops early if it samples the end-of-text token. The prompt may end in a
+    blank or within a word. Generation imports neither torch nor `tokenizers`.
 
     Args:
         source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
         prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise "def ".
         num_bytes: The maximum number of bytes to generate.
         temperature: The sampling temperature, where 0 is greedy decoding.
-        top_k: Sample only from the `top_k` most likely bytes. 0 allows all bytes.
-        top_p: Of those bytes, sample only from the smallest set whose total probability reaches `top_p`.
+        top_k: Sample only from the `top_k` most likely tokens. 0 allows all tokens.
+        top_p: Of those tokens, sample only from the smallest set whose total probability reaches `top_p`.
         stop: One or more strings that end generation. The string that ended it is not included in the output.
         seed: The random seed. The same seed gives the same text.
         quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
 
     Returns:
-        The generated text, without the prompt. Invalid UTF-8 is replaced with U+FFFD.
+        The generated text, without the prompt. It ends with a whole character.
 
     Raises:
         TicketError: If `source` is neither a file nor a run's folder.
@@ -93,12 +94,12 @@ def watch(
     Args:
         source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
         prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise "def ".
-        num_bytes: The number of bytes to generate. 0 records only the prompt.
+        num_bytes: The maximum number of bytes to generate. 0 records only the prompt.
         temperature: The sampling temperature, where 0 is greedy decoding.
         seed: The random seed. The text is the same as from `generate` with this seed and temperature.
 
     Returns:
-        The text of L bytes, and the events [L, N] of each layer of N neurons, as integers from 0 to `max_event`.
+        The text's L tokens, and the events [L, N] of each layer of N neurons, as integers from 0 to `max_event`.
 
     Raises:
         ValueError: If the prompt and the generated text together exceed 1,000 bytes.
@@ -108,7 +109,7 @@ def watch(
     Example:
         >>> import spikemesh
         >>> trace = spikemesh.watch("runs/mine", "def ", num_bytes=20)
-        >>> all(len(spikes) == len(trace.text) for spikes in trace.spikes.values())
+        >>> all(len(spikes) == len(trace.tokens) for spikes in trace.spikes.values())
         True
     """
     from spikemesh.lm.inference.sampling import check_sampling_options

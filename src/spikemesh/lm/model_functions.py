@@ -1,7 +1,7 @@
 """The functions through which a node evaluates, samples and loads the spiking model. Only loading needs torch.
 
 `run` must not import `lm`, so it receives them as `SPIKING_MODEL`. The sample is for the dashboard: a short generated
-text, and a *raster* that shows which neurons fired at each of its bytes.
+text, and a *raster* that shows which neurons fired at each of its tokens.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from spikemesh.utils.units import BITS_PER_BYTE
 
 NUM_BYTES = 240
 TEMPERATURE = 0.6
-RASTER_BYTES = 120
+RASTER_TOKENS = 120
 RASTER_NEURONS = 32
 RASTER_LAYERS = 8
-"""The raster covers the first `RASTER_BYTES` of the text, and evenly spaced neurons of evenly spaced layers."""
+"""The raster covers the first `RASTER_TOKENS` tokens, and evenly spaced neurons of evenly spaced layers."""
 
 
 def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes, num_updates: int) -> ModelSample:
@@ -41,13 +41,13 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
     layers = []
     for index in spread_indices(len(names), RASTER_LAYERS):
         name = names[index]
-        levels = trace.spikes[name][trace.prompt_length :]
-        # The raster has a string for each of a few neurons, with one digit per byte: 0 (silent) to 3 (strong).
+        levels = trace.spikes[name]
+        # The raster has a string for each of a few neurons, with one digit per token: 0 (silent) to 3 (strong).
         neurons = spread_indices(levels.shape[1], RASTER_NEURONS)
-        digits = shade_events(levels)[:RASTER_BYTES, neurons] + ord("0")
+        digits = shade_events(levels)[:RASTER_TOKENS, neurons] + ord("0")
         raster = tuple(neuron.tobytes().decode() for neuron in digits.T)
         layers.append(LayerActivity(name=name, num_neurons=levels.shape[1], rate=trace.rates[name], raster=raster))
-    text = trace.text[trace.prompt_length :].decode(errors="replace")
+    text = trace.text.decode(errors="replace")
     return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=tuple(layers))
 
 

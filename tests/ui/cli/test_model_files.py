@@ -57,7 +57,9 @@ def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     )
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3", "--json")
     assert code == 0
-    assert json.loads(out) == {"prompt": "class ", "text": expected.decode(errors="replace")}
+    result = json.loads(out)
+    assert (result["prompt"], result["text"]) == ("class ", expected.decode())
+    assert result["bytes_per_second"] > 0 and result["tokens_per_second"] > 0
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3")
     assert (code, out) == (0, "class " + expected.decode(errors="replace") + "\n")
 
@@ -83,10 +85,8 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
 
     pieces = list[str]()
     monkeypatch.setattr("spikemesh.lm.inference.sample", written)
-    monkeypatch.setattr("spikemesh.ui.cli.commands.generate.read_model", lambda *_: None)
-    monkeypatch.setattr("spikemesh.lm.inference.Runtime", lambda *_, **__: None)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
-    run("generate", ".", "--prompt", ">")
+    run("generate", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]
 
 

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from typing import NamedTuple
 
 from spikemesh.lm.inference.runtime import Runtime, Sampler, Session
 from spikemesh.lm.tokenizer import END_OF_TEXT
+
+
+class SampledToken(NamedTuple):
+    """A token, and the bytes that it adds to the text."""
+
+    token: int
+    new_bytes: bytes
 
 
 def sample(
@@ -40,8 +47,8 @@ def sample(
     session = model.new_session() if isinstance(model, Runtime) else model
     sampler = Sampler(temperature=temperature, top_k=top_k, top_p=top_p, random_state=seed)
     session.feed(start_text(session, sampler, prompt))
-    pieces = continue_text(session, sampler, num_bytes)
-    return _truncate_at_stop(stop, chain.from_iterable(pieces))
+    sampled = continue_text(session, sampler, num_bytes)
+    return _truncate_at_stop(stop, (byte for _, new_bytes in sampled for byte in new_bytes))
 
 
 def check_sampling_options(
@@ -63,8 +70,8 @@ def start_text(session: Session, sampler: Sampler, prompt: bytes) -> list[int]:
     return [END_OF_TEXT, *session.config.tokenizer.encode(prompt[:split]).tolist()]
 
 
-def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterator[bytes]:
-    """Sample tokens, and yield the new bytes of each once the session has read it.
+def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterator[SampledToken]:
+    """Sample tokens, and yield each once the session has read it.
 
     The first token's new bytes are those after the sampler's prefix. The last token is cut, so that the text has at
     most `num_bytes` new bytes and ends with a whole character.
@@ -81,10 +88,10 @@ def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterato
             # In UTF-8, the first byte of a character says how many bytes it has.
             character_length = 1 + (byte >= 0xC0) + (byte >= 0xE0) + (byte >= 0xF0)
             if index + character_length > num_remaining:
-                yield new[:index]
+                yield SampledToken(token, new[:index])
                 return
         num_remaining -= len(new)
-        yield new
+        yield SampledToken(token, new)
 
 
 def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[int]:

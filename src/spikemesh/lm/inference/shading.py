@@ -1,6 +1,6 @@
 """Reduce recorded events to what a spike raster can show, in the terminal, in a figure or on the dashboard.
 
-A raster plots which neurons fired at which byte. An event's *level* is its size: 0 for silence, or 1 to `max_event`.
+A raster plots which neurons fired at which token. An event's *level* is its size: 0 for silence, or 1 to `max_event`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ DARKEST_PERCENTILE = 90
 
 
 def shade_events(levels: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
-    """Map the levels [bytes, neurons] of one layer to shades from 1 to `NUM_SHADES`, and silence to 0.
+    """Map the levels [tokens, neurons] of one layer to shades from 1 to `NUM_SHADES`, and silence to 0.
 
     Binary spikes get the darkest shade.
     """

@@ -14,8 +14,8 @@ class LayerActivity(msgspec.Struct, frozen=True, kw_only=True):
     """The spikes of one layer of neurons.
 
     Attributes:
-        rate: The fraction of the neurons that fire per byte.
-        raster: One string for each of a few evenly spaced neurons, with one digit per byte of text: 0 for
+        rate: The fraction of the neurons that fire per token.
+        raster: One string for each of a few evenly spaced neurons, with one digit per token of text: 0 for
             silence, and 1 to 3 for a small, medium or large event.
     """
 

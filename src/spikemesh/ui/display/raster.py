@@ -1,13 +1,15 @@
 """Draw a spike raster in the terminal for `spikemesh generate --watch`.
 
-Each line of the raster shows one byte of text, and the spikes that each *population* (layer of neurons) fired for that
-byte. A spike, or *event*, has an integer size. If the model has a *copy head*, which predicts a byte by attending to
-earlier ones, the line also shows the *copy source*: the earlier byte that got the most attention.
+Each line of the raster shows one token, and the spikes that each *population* (layer of neurons) fired for that token.
+A spike, or *event*, has an integer size. If the model has a *copy head*, which raises the logits of recent tokens, the
+line also shows the *copy source*: the earlier occurrence of the token that has contributed most.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+
+from rich.cells import cell_len, set_cell_size
 
 from spikemesh.lm.inference.shading import NUM_SHADES, shade_events, spread_indices
 from spikemesh.lm.inference.watch import SpikeTrace
@@ -16,17 +18,18 @@ BLOCKS = " ░▓█"
 ASCII = " .o#"
 """The glyphs for silence and for the three shades of an event, in Unicode and in ASCII."""
 
-LABEL_COLUMNS = 5
+END_OF_TEXT_LABEL = "<eot>"
+MAX_TOKEN_SHARE = 1 / 7
+"""The tokens take at most this share of a line's width. Longer ones are cut."""
 NAME_COLUMNS = 3
 """The minimum width of a population after its block's number, as in `12.hi`.
 
 If not all populations fit, evenly spaced ones are shown.
 """
-CONTEXT_BEFORE = 7
-CONTEXT_AFTER = 4
-"""The number of bytes of text that are shown before and after a copy source."""
-COPY_COLUMNS = 10 + CONTEXT_BEFORE + CONTEXT_AFTER + 3
-"""The share of attention and the position take about 10 columns, and the source byte in its brackets takes 3."""
+SOURCE_COLUMNS = 14
+"""The width of a copy source in its brackets, together with the text before it."""
+COPY_COLUMNS = 11 + SOURCE_COLUMNS
+"""The copy head's share and the position take 11 columns."""
 
 
 def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
@@ -41,7 +44,11 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
         columns: The maximum line width.
         plain: Whether to use only ASCII glyphs.
     """
-    available = columns - LABEL_COLUMNS - (0 if trace.copy_logits is None else COPY_COLUMNS)
+    tokens = [_escape_token(token, plain=plain) for token in trace.tokens]
+    token_width = min(max(map(cell_len, tokens)), int(columns * MAX_TOKEN_SHARE))
+    token_width = max(token_width, len(END_OF_TEXT_LABEL))
+    indent = token_width + 1
+    available = columns - indent - (0 if trace.copy_sources is None else COPY_COLUMNS)
     all_names = list(trace.spikes)
     num_digits = len(str(len(all_names) // 2))  # A block has two populations.
     min_width = num_digits + NAME_COLUMNS
@@ -54,21 +61,22 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
         rows = _render_population(trace, name, width, ASCII if plain else BLOCKS)
         rasters[name] = [row.ljust(len(label)) for row in rows]
     titles = [labels[name].ljust(len(rows[0])) for name, rows in rasters.items()]
-    copy_title = "" if trace.copy_logits is None else " copied from"
+    copy_title = "" if trace.copy_sources is None else " copied from"
     rates = [f"{trace.rates[name]:.2f}".ljust(len(rows[0])) for name, rows in rasters.items()]
-    yield (" " * LABEL_COLUMNS + " ".join(titles) + copy_title).rstrip()
-    yield ("rate".ljust(LABEL_COLUMNS) + " ".join(rates)).rstrip()
-    for position, byte in enumerate(trace.text):
-        if position == trace.prompt_length:
+    yield (" " * indent + " ".join(titles) + copy_title).rstrip()
+    yield ("rate".ljust(indent) + " ".join(rates)).rstrip()
+    num_prompt_tokens = trace.num_prompt_tokens
+    for position, token in enumerate(tokens):
+        if position == num_prompt_tokens:
             yield "generated text starts here"
-        line = _escape_byte(byte).ljust(LABEL_COLUMNS) + " ".join(rows[position] for rows in rasters.values())
+        line = " ".join([set_cell_size(token, token_width), *(rows[position] for rows in rasters.values())])
         yield (line + _format_copy_source(trace, position)).rstrip()
     if len(names) < len(all_names):
         yield f"{len(names)} of {len(all_names)} layers of neurons fit"
 
 
 def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
-    """Return one row of glyphs per byte of text, from the population's event sizes [bytes, neurons]."""
+    """Return one row of glyphs per token, from the population's event sizes [tokens, neurons]."""
     levels = trace.spikes[name]
     if levels.shape[1] <= columns:
         shades = shade_events(levels)
@@ -79,20 +87,26 @@ def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) 
 
 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:
-    """Format the copy source of the byte at `position`, or return "" if there is none.
+    """Format the copy source of the token at `position`, or return "" if there is none.
 
-    In `12 %  31 elf.na[m]e =`, the source is the `m` at position 31, and that byte got 12 % of the attention.
+    In `92 %  31 in self[.name]`, the source is at position 31, and the token owes 92 % of its odds to the copy head.
     """
-    for source, weight in trace.top_copy_sources(position, 1):
-        before = "".join(map(_to_char, trace.text[max(0, source - CONTEXT_BEFORE) : source]))
-        after = "".join(map(_to_char, trace.text[source + 1 : min(position, source + 1 + CONTEXT_AFTER)]))
-        return f" {100 * weight:3.0f} % {source:3} {before:>{CONTEXT_BEFORE}}[{_to_char(trace.text[source])}]{after}"
-    return ""
+    source = trace.copy_sources[position] if trace.copy_sources else None
+    if source is None:
+        return ""
+    before = b"".join(trace.tokens[: source.position])
+    excerpt = before + b"[" + trace.tokens[source.position][: SOURCE_COLUMNS - 2] + b"]"
+    text = "".join(map(_to_char, excerpt[-SOURCE_COLUMNS:]))
+    return f" {100 * source.share:3.0f} % {source.position:3} {text:>{SOURCE_COLUMNS}}"
 
 
-def _escape_byte(byte: int) -> str:
-    r"""Escape a byte as in a Python literal: a, \n, \xc3."""
-    return repr(chr(byte))[1:-1] if byte < 127 else f"\\x{byte:02x}"
+def _escape_token(token: bytes, *, plain: bool) -> str:
+    r"""Show blanks as dots unless `plain` is set, and escape what cannot be printed as Python does: ·the, \n, \xc3."""
+    if not token:
+        return END_OF_TEXT_LABEL
+    text = token.decode("ascii" if plain else "utf-8", errors="backslashreplace")
+    escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    return escaped if plain else escaped.replace(" ", "·")
 
 
 def _to_char(byte: int) -> str:

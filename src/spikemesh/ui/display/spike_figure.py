@@ -2,8 +2,8 @@
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
 raster for each of up to `MAX_POPULATIONS` evenly spaced *populations* (layers of neurons). If the model has a *copy
-head*, which predicts a byte by attending to earlier ones, an arc above the text links each byte to its *source*: the
-earlier byte that got the most attention.
+head*, which raises the logits of recent tokens, an arc above the text links a token to its *source*: the earlier
+occurrence that has contributed most.
 
 All lengths are in points (72 per inch, where CSS has 96 pixels), measured from the top left corner.
 """
@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.patches import PathPatch
+from matplotlib.patches import PathPatch, Rectangle
 from matplotlib.path import Path
 
 from spikemesh.lm.inference.shading import shade_events, spread_indices
@@ -29,9 +30,11 @@ FORMATS = (".svg", ".png")
 MARGIN = 16.0
 LABEL_WIDTH = 106.0
 RATE_WIDTH = 52.0
-COLUMN_WIDTH = 7.4
+BYTE_WIDTH = 6.6
 FONT_SIZE = 10.5
-"""The width of one byte's column, and the font size in which the byte is printed."""
+"""The width of one printed byte, and its font size."""
+TOKEN_GAP = 3.0
+"""Each token has a column as wide as its bytes. This is the space between two columns."""
 MAX_POPULATIONS = 12
 MAX_ROWS = 40
 ROW_HEIGHT = 2.2
@@ -43,12 +46,13 @@ MIN_ARC_AREA_HEIGHT = 26.0
 
 The area above the text is at least `MIN_ARC_AREA_HEIGHT` high, so that the "copy head" label fits beside the arcs.
 """
-MIN_ARC_WEIGHT = 0.05
-"""An arc is drawn only if its source got at least this share of the copy head's attention."""
+MIN_ARC_SHARE = 0.2
+"""An arc is drawn only if a token owes at least this share of its odds to the copy head."""
 SHADES = (0.35, 0.65, 1.0)
 """The opacity of the mark for a small, a medium and a large event."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
+END_OF_TEXT_GLYPH = "¶"
 
 LIGHT = {"paper": "#fbfaf7", "ink": "#1e1d1a", "muted": "#66645e", "accent": "#c2410c"}
 DARK = {"paper": "#161618", "ink": "#ecebe7", "muted": "#a3a19a", "accent": "#ff8a4c"}
@@ -63,11 +67,11 @@ PNG_DPI = 200
 
 
 class Arc(NamedTuple):
-    """An arc from the source at `start` to the predicted byte at `end`. `weight` is the source's share of attention."""
+    """An arc from the source at `start` to the predicted token at `end`, with the copy head's `share` of its odds."""
 
     start: int
     end: int
-    weight: float
+    share: float
     height: float
 
 
@@ -129,9 +133,10 @@ def _add_dark_theme(svg: str) -> str:
 def _build_figure(trace: SpikeTrace) -> Figure:
     all_names = list(trace.spikes)
     names = [all_names[index] for index in spread_indices(len(all_names), MAX_POPULATIONS)]
-    # Each raster shows every `step`-th neuron. `trace.spikes[name]` has the shape [bytes, neurons].
+    # Each raster shows every `step`-th neuron. `trace.spikes[name]` has the shape [tokens, neurons].
     steps = {name: -(-trace.spikes[name].shape[1] // MAX_ROWS) for name in names}
     heights = {name: ROW_HEIGHT * len(range(0, trace.spikes[name].shape[1], step)) for name, step in steps.items()}
+    edges = _get_column_edges(trace)
     arcs = [*_find_arcs(trace)]
     text_y = MARGIN + FONT_SIZE + (2 + max(MIN_ARC_AREA_HEIGHT, *(arc.height for arc in arcs)) if arcs else 0.0)
     width = _get_width(trace)
@@ -152,65 +157,85 @@ def _build_figure(trace: SpikeTrace) -> Figure:
         size = trace.spikes[name].shape[1]
         prefix = f"{len(range(0, size, step))} of " if step > 1 else ""
         _draw_label(axes, middle, name.removeprefix("blocks."), f"{prefix}{size:,} neurons")
-        axes.text(_get_column_x(len(trace.text)) + 10, middle, f"{trace.rates[name]:.2f}", va="center")
+        axes.text(edges[-1] + 10, middle, f"{trace.rates[name]:.2f}", va="center")
         top += heights[name] + GAP
     return figure
 
 
 def _get_width(trace: SpikeTrace) -> float:
-    return _get_column_x(len(trace.text)) + RATE_WIDTH
+    return _get_column_edges(trace)[-1] + RATE_WIDTH
 
 
-def _get_column_x(position: int) -> float:
-    """Return the left edge of the column for the byte at `position`."""
-    return MARGIN + LABEL_WIDTH + COLUMN_WIDTH * position
+def _get_column_edges(trace: SpikeTrace) -> list[float]:
+    """Return the left edge of each token's column, and then the end of the last. A column ends with `TOKEN_GAP`."""
+    widths = (BYTE_WIDTH * max(1, len(token)) + TOKEN_GAP for token in trace.tokens)
+    return list(accumulate(widths, initial=MARGIN + LABEL_WIDTH))
+
+
+def _get_column_centers(trace: SpikeTrace) -> list[float]:
+    return [(left + right - TOKEN_GAP) / 2 for left, right in pairwise(_get_column_edges(trace))]
 
 
 def _draw_text(axes: Axes, trace: SpikeTrace, y: float) -> None:
-    for position, byte in enumerate(trace.text):
-        is_visible = 32 < byte < 127  # ASCII without whitespace and control characters
-        axes.text(
-            _get_column_x(position) + COLUMN_WIDTH / 2,
-            y,
-            chr(byte) if is_visible else WHITESPACE_GLYPHS.get(chr(byte), "·"),
-            ha="center",
-            family="monospace",
-            fontsize=FONT_SIZE,
-            fontweight="normal" if position < trace.prompt_length else "bold",
-            color=LIGHT["ink" if is_visible else "muted"],
-        )
-    axes.text(_get_column_x(len(trace.text)) + 10, y, "rate", color=LIGHT["muted"], fontsize=9)
+    """Draw each token on a faint box. The generated bytes are bold, even in a token that begins within the prompt."""
+    edges = _get_column_edges(trace)
+    offset = 0
+    for token, (left, right) in zip(trace.tokens, pairwise(edges), strict=True):
+        size = (right - TOKEN_GAP - left, FONT_SIZE + 3)
+        axes.add_patch(Rectangle((left, y - FONT_SIZE), *size, facecolor=LIGHT["muted"], alpha=0.15, linewidth=0))
+        if not token:
+            _draw_glyph(axes, left, y, END_OF_TEXT_GLYPH, color="muted", is_bold=False)
+        for index, byte in enumerate(token):
+            is_visible = 32 < byte < 127  # ASCII without whitespace and control characters
+            glyph = chr(byte) if is_visible else WHITESPACE_GLYPHS.get(chr(byte), "·")
+            color = "ink" if is_visible else "muted"
+            is_generated = offset + index >= trace.prompt_length
+            _draw_glyph(axes, left + BYTE_WIDTH * index, y, glyph, color=color, is_bold=is_generated)
+        offset += len(token)
+    axes.text(edges[-1] + 10, y, "rate", color=LIGHT["muted"], fontsize=9)
+
+
+def _draw_glyph(axes: Axes, left: float, y: float, glyph: str, *, color: str, is_bold: bool) -> None:
+    axes.text(
+        left + BYTE_WIDTH / 2,
+        y,
+        glyph,
+        ha="center",
+        family="monospace",
+        fontsize=FONT_SIZE,
+        fontweight="bold" if is_bold else "normal",
+        color=LIGHT[color],
+    )
 
 
 def _find_arcs(trace: SpikeTrace) -> Iterator[Arc]:
-    """Yield an arc to each position from its source, unless the source got too little attention."""
-    for position in range(len(trace.text)):
-        for source, weight in trace.top_copy_sources(position, 1):
-            if weight >= MIN_ARC_WEIGHT:
-                # An exponent below 1 keeps short arcs high enough to see.
-                yield Arc(source, position, weight, MAX_ARC_HEIGHT * ((position - source) / len(trace.text)) ** 0.6)
+    """Yield an arc to each token from its source, unless the copy head has hardly helped."""
+    for position, source in enumerate(trace.copy_sources or ()):
+        if source is not None and source.share >= MIN_ARC_SHARE:
+            span = (position - source.position) / len(trace.tokens)
+            # An exponent below 1 keeps short arcs high enough to see.
+            yield Arc(source.position, position, source.share, MAX_ARC_HEIGHT * span**0.6)
 
 
 def _draw_arcs(axes: Axes, trace: SpikeTrace, arcs: Sequence[Arc], y: float) -> None:
+    centers = _get_column_centers(trace)
     for arc in arcs:
-        start, end = (_get_column_x(position) + COLUMN_WIDTH / 2 for position in (arc.start, arc.end))
+        start = centers[arc.start]
+        end = centers[arc.end]
         # A cubic Bézier curve reaches 3/4 of the height of its two control points.
         top = y - 4 / 3 * arc.height
         path = Path([(start, y), (start, top), (end, top), (end, y)], [Path.MOVETO, *[Path.CURVE4] * 3])
-        is_correct = trace.text[arc.start] == trace.text[arc.end]
-        color, alpha = (LIGHT["accent"], 0.9) if is_correct else (LIGHT["muted"], 0.3)
-        width = 0.6 + 3 * arc.weight
-        zorder = 2 if is_correct else 1
-        axes.add_patch(PathPatch(path, fill=False, edgecolor=color, alpha=alpha, linewidth=width, zorder=zorder))
-    _draw_label(axes, y - 14, "copy head", "orange: correct copy")
+        axes.add_patch(PathPatch(path, fill=False, edgecolor=LIGHT["accent"], alpha=arc.share, linewidth=2 * arc.share))
+    _draw_label(axes, y - 14, "copy head", "thicker: more help")
 
 
 def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float) -> None:
     """Draw the raster of the population `name`, showing every `step`-th neuron, downward from the y position `top`."""
     shades = shade_events(trace.spikes[name])[:, ::step]
+    edges = _get_column_edges(trace)
     for shade, alpha in enumerate(SHADES, start=1):
         lines = [
-            [(_get_column_x(position) + shift, top + ROW_HEIGHT * (row + 0.5)) for shift in (0.7, COLUMN_WIDTH - 0.7)]
+            [(x, top + ROW_HEIGHT * (row + 0.5)) for x in (edges[position], edges[position + 1] - TOKEN_GAP)]
             for position, row in zip(*(shades == shade).nonzero(), strict=True)
         ]
         if lines:
@@ -223,5 +248,6 @@ def _draw_spikes(axes: Axes, trace: SpikeTrace, name: str, step: int, top: float
 
 
 def _draw_label(axes: Axes, y: float, title: str, subtitle: str) -> None:
-    axes.text(_get_column_x(0) - 12, y - 1, title, ha="right", va="bottom")
-    axes.text(_get_column_x(0) - 12, y + 1, subtitle, ha="right", va="top", fontsize=9, color=LIGHT["muted"])
+    x = MARGIN + LABEL_WIDTH - 12
+    axes.text(x, y - 1, title, ha="right", va="bottom")
+    axes.text(x, y + 1, subtitle, ha="right", va="top", fontsize=9, color=LIGHT["muted"])

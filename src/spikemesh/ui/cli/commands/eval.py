@@ -36,8 +36,9 @@ def eval(
     """Measure a model's loss on a dataset.
 
     Every byte is scored, so use text that the model was not trained on. The model's state is carried through each
-    document (a file, or a row of a table). A document's first byte is predicted from a newline. For the word
-    perplexity, words are separated by whitespace. If the dataset has splits, only the test split is scored.
+    document (a file, or a row of a table). The loss is given per byte, so models with different tokenizers can be
+    compared. For the word perplexity, words are separated by whitespace. If the dataset has splits, only the test split
+    is scored.
 
     \b
     Examples:
@@ -63,3 +64,4 @@ def eval(
     print(f"bits per byte    {result.bits_per_byte:.4f}")
     print(f"word perplexity  {perplexity}")
     print(f"bytes            {result.num_bytes:,} in {format_count(result.num_documents, 'document')}")
+    print(f"tokens           {result.num_tokens:,} ({result.num_bytes / result.num_tokens:.2f} bytes per token)")

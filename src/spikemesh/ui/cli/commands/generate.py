@@ -7,9 +7,9 @@ import contextlib
 import io
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,12 +24,13 @@ from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import MODEL_HELP, QUANTIZE_OPTION, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.cli.streams import can_print
-from spikemesh.ui.display.formatting import sanitize_text
+from spikemesh.ui.display.formatting import format_compact, sanitize_text
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
 
 if TYPE_CHECKING:
+    from spikemesh.lm.inference.runtime import Session
     from spikemesh.lm.inference.watch import SpikeTrace
 
 DEFAULT_LENGTH = 200
@@ -83,19 +84,19 @@ def generate(
         typer.Option(callback=_check_stop_strings, help="Stop just before this string is generated. Can be repeated."),
     ] = None,
     temperature: Annotated[
-        float, typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely byte.")
+        float, typer.Option(min=0.0, help="Sampling temperature. 0 always picks the most likely token.")
     ] = DEFAULT_TEMPERATURE,
-    top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely bytes. 0 allows all.")] = 0,
+    top_k: Annotated[int, typer.Option(min=0, help="Sample only from the k most likely tokens. 0 allows all.")] = 0,
     top_p: Annotated[
         float,
-        typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely bytes, up to this total probability."),
+        typer.Option(min=1e-9, max=1.0, help="Sample only from the most likely tokens, up to this total probability."),
     ] = 1.0,
     seed: Annotated[
         int, typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
     ] = 0,
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
-    watch: Annotated[bool, _watch_option("--watch", help="Show the spikes that each byte causes.")] = False,
+    watch: Annotated[bool, _watch_option("--watch", help="Show the spikes that each token causes.")] = False,
     out: Annotated[
         Path | None,
         _watch_option("--out", "-o", help="Save an .svg or .png instead of printing."),
@@ -104,11 +105,12 @@ def generate(
 ) -> None:
     """Generate text with a trained model, or watch its spikes.
 
-    The model generates one byte at a time. It is recurrent, so memory use does not grow with the length of the text.
+    The model generates one token at a time, until it ends the text or reaches --length. It is recurrent, so memory use
+    does not grow with the length of the text. The speed is shown in a terminal, and included in --json.
 
-    With --watch, each line shows one byte of the text and the spikes that it caused in each layer of neurons. If the
-    model has a copy head, the line also shows the earlier byte that got the most attention, along with that byte's
-    share of the attention, its position and the text around it.
+    With --watch, each line shows one token of the text and the spikes that it caused in each layer of neurons. If the
+    model has a copy head, the line of a repeated token also shows how much of its odds it owes to that head, and the
+    position and context of the earlier occurrence that it was copied from.
 
     \b
     Examples:
@@ -136,7 +138,7 @@ def generate(
             from spikemesh.ui.display.spike_figure import SpikeFigure  # Needs matplotlib, which is optional.
 
             write_file_atomic(out, SpikeFigure(trace).render(out.suffix))
-            print(f"{out}: {len(trace.text)} bytes of text, from a model with {len(trace.spikes)} layers of neurons.")
+            print(f"{out}: {len(trace.tokens)} tokens, from a model with {len(trace.spikes)} layers of neurons.")
         return
 
     refuse_options(context, ["out", "force"], "applies only with --watch")
@@ -145,12 +147,12 @@ def generate(
     from spikemesh.lm.inference import Runtime, sample
 
     weights = read_model(source, quantize.weight_format)
-    runtime = Runtime(weights, weight_format=quantize.weight_format)
+    session = Runtime(weights, weight_format=quantize.weight_format).new_session()
     stops = [text.encode() for text in stop or ()]
     all_prompts = [encode_prompt(prompt, source)] if prompts is None else _read_lines(prompts)
     for prompt_bytes in all_prompts:
         completion = sample(
-            runtime,
+            session,
             prompt_bytes,
             num_bytes=length or DEFAULT_LENGTH,
             stop=stops,
@@ -159,11 +161,30 @@ def generate(
             top_p=top_p,
             seed=seed,
         )
-        if as_json:
-            text = bytes(completion).decode(errors="replace")
-            print_json({"prompt": prompt_bytes.decode(errors="replace"), "text": text})
-        else:
-            _stream_text(prompt_bytes, completion)
+        _print_completion(session, prompt_bytes, completion, as_json=as_json)
+
+
+def _print_completion(session: Session, prompt: bytes, completion: Iterator[int], *, as_json: bool) -> None:
+    """Generate and print the text, and then its speed. `session` has already read the prompt."""
+    num_prompt_steps = session.statistics.num_steps
+    start_s = time.perf_counter()
+    text = bytes(completion) if as_json else b""
+    num_bytes = len(text) if as_json else _stream_text(prompt, completion)
+    elapsed_s = time.perf_counter() - start_s
+    bytes_per_second = num_bytes / elapsed_s
+    tokens_per_second = (session.statistics.num_steps - num_prompt_steps) / elapsed_s
+    if as_json:
+        print_json(
+            {
+                "prompt": prompt.decode(errors="replace"),
+                "text": text.decode(errors="replace"),
+                "bytes_per_second": bytes_per_second,
+                "tokens_per_second": tokens_per_second,
+            }
+        )
+    elif sys.stderr.isatty():
+        speed = f"{format_compact(bytes_per_second)} bytes/s, {format_compact(tokens_per_second)} tokens/s"
+        print(f"\n{speed}", file=sys.stderr)
 
 
 def _record_spikes(
@@ -188,7 +209,7 @@ def _record_spikes(
 
 
 def _print_spikes(trace: SpikeTrace) -> None:
-    """Print the text, then one line of spikes for each of its bytes, and a legend."""
+    """Print the text, then one line of spikes for each of its tokens, and a legend."""
     from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
 
     plain = not can_print(BLOCKS)
@@ -209,12 +230,18 @@ def _read_lines(path: Path) -> Iterator[bytes]:
             yield line.removesuffix(b"\n").removesuffix(b"\r")
 
 
-def _stream_text(prompt: bytes, completion: Iterator[int]) -> None:
-    """Print the text as it is generated, in whole UTF-8 characters. On a terminal, control codes are sanitized."""
+def _stream_text(prompt: bytes, completion: Iterator[int]) -> int:
+    """Print the text as it is generated, in whole UTF-8 characters. Return the number of generated bytes.
+
+    On a terminal, control codes are sanitized.
+    """
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
     sanitize = sanitize_text if sys.stdout.isatty() else str
-    for part in chain([prompt], (bytes([byte]) for byte in completion)):
-        characters = decoder.decode(part)
-        if characters:
+    print(sanitize(decoder.decode(prompt)), end="", flush=True)
+    num_bytes = 0
+    for byte in completion:
+        num_bytes += 1
+        if characters := decoder.decode(bytes([byte])):
             print(sanitize(characters), end="", flush=True)
-    print(sanitize(decoder.decode(b"", final=True)))
+    print(sanitize(decoder.decode(b"", final=True)), flush=True)
+    return num_bytes

@@ -127,7 +127,7 @@ function drawBand(spans, start, end) {
   return element("div", { className: "band", role: "img", ariaLabel }, ...parts);
 }
 
-/** Draw one row per neuron and one column per byte. Stronger marks are larger events. */
+/** Draw one row per neuron and one column per token. Stronger marks are larger events. */
 function drawRaster({ name, raster }) {
   const [width, height] = [8, 4];
   const canvas = element("canvas", { role: "img", ariaLabel: `Spike raster of ${name}` });

@@ -251,7 +251,7 @@ function showModel() {
   }
   setText(
     "model-note",
-    `Sampled after ${whole.format(model.num_updates)} updates. In a raster, rows are neurons and columns are bytes of the text.`,
+    `Sampled after ${whole.format(model.num_updates)} updates. In a raster, rows are neurons and columns are tokens of the text.`,
   );
   setText("sample", model.text);
   const layers = model.layers.flatMap((layer) => [
