@@ -22,7 +22,9 @@ import numpy as np
 from blake3 import blake3
 from safetensors.numpy import load_file, save_file
 
-from spikemesh.lm.create import PretrainedModel, create_run_from_model
+from spikemesh.lm.create import create_run_from_model
+from spikemesh.lm.inheritance import PretrainedModel
+from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import ModelWeights
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
@@ -188,7 +190,10 @@ def check_two_nodes() -> None:
 
 def check_training() -> None:
     folder = RunFolder(Path("trained"))
-    run_command("init", folder.path, "--preset", "tiny", "--rounds", "3", "--data", TEXT)
+    run_command(
+        "init", folder.path, "--preset", "tiny", "--set", "model.vocab_size=320", "--rounds", "3", "--data", TEXT
+    )
+    assert read_model_config(folder.read_genesis()).merges, "no tokenizer was learned"
     initial_loss = measure_bits_per_byte(folder.path)
     with run_node(folder, train=True):
         wait_until(lambda: count_updates(folder) == 3, "three rounds of training")
@@ -205,6 +210,7 @@ def main() -> None:
         checks.append(check_training)
     else:
         assert find_spec("torch") is None, "pass --train, or use an environment without torch"
+        assert find_spec("tokenizers") is None, "only the extra `train` should install tokenizers"
 
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"

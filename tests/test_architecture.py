@@ -148,7 +148,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.export": _layer(
         "an export only reads a model and writes files",
-        "utils.files kernels swarm.codec run lm lm.model lm.layers lm.inference lm.data",
+        "utils.files swarm.codec run lm lm.tokenizer lm.model lm.layers lm.inference lm.data",
         "numpy torch transformers",
     ),
     "snn": _layer("snn only gives the layers their public name", "lm.layers"),

@@ -10,6 +10,7 @@ usually holds an invite. These functions train the spiking model. For your own m
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -44,7 +45,7 @@ def create(
 ) -> Run:
     """Create a new run in `folder`, with you as its admin.
 
-    This builds the initial weights and fixes the model and the training hyperparameters for all workers. It does not
+    This builds the initial model, and fixes it and the training hyperparameters for all workers. It does not
     start training: pass the result to `join` for that.
 
     The run's admin key is saved outside `folder`, at `Run.admin_key_path`. Back it up, because nobody can moderate the
@@ -52,15 +53,15 @@ def create(
 
     Args:
         folder: The folder for your node, the first of the run. It must be new or empty.
-        data: A text file or a folder of text. The initial firing thresholds are tuned on this text, so that the neurons
-            start at their intended spike rate. Your node also trains on this text when you `join`. None uses the source
-            code of Python's standard library.
+        data: A text file or a folder of text. The tokenizer is learned from this text, and the initial firing
+            thresholds are tuned on it. Your node also trains on it when you `join`. None uses the source code of
+            Python's standard library. A warning is logged if the text is too small to fill half of the vocabulary.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
         init_from: An earlier run, the path of one of its restore points (older models that its node has kept), or a
-            model file, which supplies the new run's weights and model config. An earlier run also supplies its node's
-            dataset and options, and the training config unless `preset` is given. The earlier run may have been
-            trained with `attach`. A model file gets the training config of the built-in preset closest to its model.
+            model file, which supplies the new run's weights, tokenizer and model config. An earlier run also supplies
+            its node's dataset and options, and the training config unless `preset` is given. The earlier run may have
+            been trained with `attach`. A model file gets the training config of the closest built-in preset.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -90,7 +91,11 @@ def create(
         'mine'
     """
     require_extras("node", "train")
-    from spikemesh.lm.create import RunRequest, create_requested_run
+    from spikemesh.lm.create import RunRequest, TokenizerFit, create_requested_run
+
+    def log_warning(fit: TokenizerFit) -> None:
+        if fit.warning is not None:
+            logging.getLogger(__name__).warning("%s", fit.warning)
 
     check_run_name(name)
     check_seed(seed)
@@ -110,7 +115,7 @@ def create(
         public=public,
     )
     run_folder = RunFolder(Path(folder))
-    create_requested_run(run_folder, request)
+    create_requested_run(run_folder, request, on_tokenizer=log_warning)
     return Run(run_folder, SPIKING_MODEL)
 
 

@@ -1,15 +1,16 @@
 """The spiking language model. It is a client of `run` and `diloco`, which never import it.
 
 The model:
+    tokenizer: The byte-level BPE tokenizer.
     layers: Neurons and block-sparse layers. Their public name is `spikemesh.snn`.
     model: The config, the torch modules, initialization and model files.
     presets: Named configs of the model and its training.
-    data: Datasets as bytes.
+    data: Datasets, and batches of their tokens.
     train: The inner training loop.
     inference: Generation and scoring with the C runtime, which needs no torch.
 
 Training it in a run:
-    create: Creates a run from new or pretrained weights.
+    create, inheritance: Create a run from new or pretrained weights.
     worker, dataset: Load and recognize the dataset, build the trainer, and run its loop for a node.
     model_functions: What a node needs from the model, even if it does not train.
     evaluator: Measures the held-out loss by which sealers and the admin judge updates.

@@ -4,18 +4,19 @@ A new run's folder holds the initial weights, the first node's options, and the 
 definition, with its configs. The weights come from one of three sources:
 
 - New weights (`create_run`) are random, and then *calibrated*: each neuron's firing threshold is set so that, on a
-  sample of the dataset, the neuron fires at the rate that the model config asks for.
-- A trained spiking model (`create_run_from_model`) is read from a file or from an earlier run. An earlier run also
-  passes on its training config and its node's options.
+  sample of the dataset, the neuron fires at the rate that the model config asks for. Before that, the
+  tokenizer is learned from the dataset.
+- A trained spiking model (`create_run_from_model`) comes from a file or from an earlier run, and keeps its tokenizer.
+  `inheritance.py` reads it.
 - An earlier run of a user's own model, trained with `attach`, is handed to `diloco`.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,36 +24,30 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.errors import DataError, join_sentences
+from spikemesh.errors import MissingPackage
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
 from spikemesh.lm.dataset import STANDARD_LIBRARY
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.loading import ARCHITECTURE, find_source_run, read_model, read_model_config
-from spikemesh.lm.model import ModelConfig, ModelWeights
+from spikemesh.lm.inheritance import PretrainedModel, inherit_dataset, inherit_options
+from spikemesh.lm.loading import ARCHITECTURE, find_source_run
+from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import (
     DEFAULT_PRESET,
     Preset,
-    build_preset,
-    find_closest_preset,
-    flatten_sections,
     load_preset,
 )
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
-from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
 from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, check_new_run
-from spikemesh.run.config.node_config import decode_path, make_dataset_options
+from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.create import (
     ADMIN_KEEP_GB,
-    read_inherited_options,
     write_run_folder,
 )
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.restore.points import get_run_folder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
@@ -61,6 +56,8 @@ from spikemesh.utils.progress import SILENT, Progress
 
 SAMPLE_BYTES_PER_TOKEN = 2048
 """The tokenizer is learned from one piece of text of this size for each token of the vocabulary."""
+MIN_VOCABULARY_FILL = 0.5
+"""Users are warned if the learned tokens fill less than this fraction of `vocab_size`."""
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""
 MAX_CALIBRATION_LENGTH = 256
@@ -95,17 +92,39 @@ class Inheritance(NamedTuple):
     preset: str | Path | None
 
 
+class TokenizerFit(NamedTuple):
+    """How a new model's tokenizer suits the model and the dataset."""
+
+    num_tokens: int
+    vocab_size: int
+    bytes_per_token: float
+    """The mean size of a token in the dataset."""
+
+    @property
+    def warning(self) -> str | None:
+        """Advice for the user if most of the vocabulary is unused."""
+        if self.num_tokens >= MIN_VOCABULARY_FILL * self.vocab_size:
+            return None
+        return (
+            f"the tokenizer fills only {self.num_tokens:,} of the model's {self.vocab_size:,} token IDs, and the "
+            "others cost time without any use. If the run will train on more text, create it again from a larger "
+            f"dataset. Otherwise, create it with model.vocab_size={self.num_tokens}."
+        )
+
+
 def create_requested_run(
     folder: RunFolder,
     request: RunRequest,
     *,
     progress: Progress = SILENT,
     on_dataset: Callable[[Corpus], None] = lambda _: None,
+    on_tokenizer: Callable[[TokenizerFit], None] = lambda _: None,
 ) -> Inheritance | None:
     """Create a run from new weights, from a trained model or from an attached run. The quick checks come first.
 
     Args:
         on_dataset: Receives the node's dataset once it is loaded, unless the node uses the default one.
+        on_tokenizer: Receives the figures of the tokenizer, if the run starts from new weights.
 
     Returns:
         What the run has inherited, if it continues from a trained spiking model.
@@ -118,7 +137,8 @@ def create_requested_run(
     if request.relay is not None:
         network["relay"] = request.relay
     if source is None:
-        _create_from_scratch(folder, request, network, progress, on_dataset)
+        fit = _create_from_scratch(folder, request, network, progress, on_dataset)
+        on_tokenizer(fit)
         return None
     if is_attached_source(source):
         if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
@@ -126,14 +146,14 @@ def create_requested_run(
         continue_attached_run(folder, source, name=request.name, node_options=network, public=request.public)
         return None
     model = PretrainedModel.read(source, request.preset, request.overrides)
-    options, corpus = _inherit_options(source, request.data, request.column, request.eval_data, progress)
+    options, corpus = inherit_options(source, request.data, request.column, request.eval_data, progress)
     if corpus is not None:
         on_dataset(corpus)
     create_run_from_model(
         folder,
         model,
         name=request.name,
-        dataset=_inherit_dataset(source) if corpus is None else "",
+        dataset=inherit_dataset(source) if corpus is None else "",
         node_options=options | network,
         public=request.public,
         progress=progress,
@@ -147,17 +167,18 @@ def _create_from_scratch(
     network: Mapping[str, object],
     progress: Progress,
     on_dataset: Callable[[Corpus], None],
-) -> None:
+) -> TokenizerFit:
     preset = request.preset or DEFAULT_PRESET
     column = request.column or DEFAULT_COLUMN
-    layout = load_preset(preset, request.overrides).model.layout
-    check_initial_weights_fit(folder.path, layout.num_parameters)
+    config = load_preset(preset, request.overrides).model
+    _check_tokenizer_library(config)
+    check_initial_weights_fit(folder.path, config.layout.num_parameters)
     options = {**make_eval_options(request.eval_data, column), **make_dataset_options(request.data, column), **network}
     corpus = None
     if request.data is not None:
         corpus = Corpus.load(request.data, column=column, progress=progress)
         on_dataset(corpus)
-    create_run(
+    return create_run(
         folder,
         data=corpus,
         name=request.name,
@@ -181,13 +202,13 @@ def create_run(
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
-) -> None:
-    """Create a run with newly initialized weights in `folder`.
+) -> TokenizerFit:
+    """Create a run with newly initialized weights in `folder`, and return the figures of its tokenizer.
 
     Args:
         folder: The folder of the founder's node.
-        data: The dataset to calibrate on, or its path. None makes the source code of Python's standard library the
-            run's dataset, on which workers train unless they bring their own.
+        data: The dataset for the tokenizer and the calibration, or its path. None makes the source code of Python's
+            standard library the run's dataset, on which workers train unless they bring their own.
         name: The run's human-readable name.
         preset: The name of a built-in preset, or the path of a TOML file.
         seed: The random seed of the initial weights.
@@ -199,30 +220,41 @@ def create_run(
     Raises:
         ValueError: If the preset or an override is invalid.
         TicketError: If the folder already holds a run.
+        MissingPackage: If a tokenizer must be learned, but the `tokenizers` library is not installed.
         StoreFull: If the initial weights do not fit on the disk.
         SpikemeshError: If there is too little memory to initialize the weights.
     """
     folder.require_new()
     configs = load_preset(preset, overrides)
     config = configs.model
+    _check_tokenizer_library(config)
     _check_capacity(folder, configs, node_options)
     seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
     require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
     corpus = data if isinstance(data, Corpus) else Corpus.load(data)
-    text = corpus.train_text
-    config = add_tokenizer(config, text, progress)
+    config = add_tokenizer(config, corpus.train_text, progress)
     configs = configs._replace(model=config)
-    sample = take_spaced_sequences(
-        TokenizedText(text, config.tokenizer), num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len
-    )
+    text = TokenizedText(corpus.train_text, config.tokenizer)
+    sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
     description = _describe_run(configs, dataset=STANDARD_LIBRARY if data is None else "")
     write_run_folder(folder, name, description, store_weights, node_options, public=public)
+    return TokenizerFit(len(config.tokenizer), config.vocab_size, text.bytes_per_token)
+
+
+def _lacks_tokenizer(config: ModelConfig) -> bool:
+    return not config.merges and config.vocab_size > BYTE_VOCAB_SIZE
+
+
+def _check_tokenizer_library(config: ModelConfig) -> None:
+    """Report a missing library before the dataset is scanned, which can take minutes."""
+    if _lacks_tokenizer(config) and find_spec("tokenizers") is None:
+        raise MissingPackage({"tokenizers": "tokenizer"}, "learning a tokenizer")
 
 
 def add_tokenizer(config: ModelConfig, text: Text, progress: Progress = SILENT) -> ModelConfig:
     """Return `config` with merges that are learned from a sample of `text`, unless it has some or reads bytes."""
-    if config.merges or config.vocab_size == BYTE_VOCAB_SIZE:
+    if not _lacks_tokenizer(config):
         return config
     progress.begin("learning a tokenizer", 0)
     sample = take_spaced_pieces(text, num_pieces=config.vocab_size, piece_bytes=SAMPLE_BYTES_PER_TOKEN)
@@ -241,102 +273,6 @@ def estimate_init_bytes(config: ModelConfig, num_tokens: int) -> int:
     resident = config.replace(num_layers=min(2, config.num_layers))
     activation_bytes = BYTES_PER_ACTIVATION * num_tokens * (config.d_model + config.num_hidden)
     return PROCESS_BYTES + WEIGHT_BYTES * resident.layout.num_parameters + activation_bytes
-
-
-@dataclass(frozen=True)
-class PretrainedModel:
-    """The trained weights that a new run starts from, and the configs that the new run will use."""
-
-    weights: ModelWeights
-    train_config: TrainConfig
-    outer_config: OuterConfig
-    preset: str | Path | None
-    """The preset that supplied the training config. None if it comes from the earlier run."""
-
-    @classmethod
-    def read(
-        cls, source: Path, preset: str | Path | None = None, overrides: Mapping[str, object] = {}
-    ) -> PretrainedModel:
-        """Read a trained model and resolve the configs for continuing its training.
-
-        Args:
-            source: A run's folder, one of its restore points, or a model file.
-            preset: The preset that supplies the training config. If None, the new run takes the training config of the
-                run in `source`, or that of the closest built-in preset if `source` is a model file.
-            overrides: Config values to replace. They must not change what the model computes.
-
-        Raises:
-            ValueError: If the overrides do not fit the weights.
-            TicketError: If `source` has no model.
-            InvalidData: If the file does not contain a spikemesh model.
-        """
-        # Computing a run's weights is slow, so they are read only after the preset and the overrides are checked.
-        folder = RunFolder(get_run_folder(source))
-        file_weights = None if folder.has_genesis else read_model(source)
-        config = read_model_config(folder.read_genesis()) if file_weights is None else file_weights.config
-        source_values = flatten_sections({"model": config.to_dict()})
-        if preset is None and folder.has_genesis:
-            genesis = folder.read_genesis()
-            source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
-        else:
-            preset = preset or find_closest_preset(config)
-            configs = load_preset(preset)
-            source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
-        new_config, train_config, outer_config = build_preset({**source_values, **overrides})
-        if _get_function_key(new_config) != _get_function_key(config):
-            new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
-            old = {name: source_values[name] for name in new}
-            raise ValueError(
-                f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
-            )
-        weights = file_weights or read_model(source)
-        return cls(ModelWeights(new_config, weights.tensors), train_config, outer_config, preset)
-
-
-def _inherit_options(
-    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress
-) -> tuple[dict[str, object], Corpus | None]:
-    """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
-
-    A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
-    arguments replace saved options. A new dataset does not inherit the old one's column and shard.
-
-    Raises:
-        DataError: If the dataset cannot be used.
-    """
-    saved = read_inherited_options(source)
-    dropped = () if data is None else ("data", "column", "data-shard")
-    options = {name: value for name, value in saved.items() if name not in dropped}
-    if column is not None:
-        options["column"] = column
-    column = str(options.get("column", DEFAULT_COLUMN))
-    options |= {**make_eval_options(eval_data, column), **make_dataset_options(data, column)}
-    if "data" not in options:
-        return options, None
-    try:
-        return options, Corpus.load(decode_path(str(options["data"])), column=column, progress=progress)
-    except DataError as error:
-        if data is not None:
-            raise
-        raise DataError(
-            f"{error.problem}\nThat is the dataset of {source}.",
-            hint=join_sentences(error.hint, "Restore it, or pass another (--data)."),
-        ) from error
-
-
-def _inherit_dataset(source: Path) -> str:
-    """Return the dataset that the run in `source` names for all workers. A model file names none."""
-    folder = RunFolder(get_run_folder(source))
-    return folder.read_genesis().dataset if folder.has_genesis else ""
-
-
-def _format_values(values: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={json.dumps(value)}" for name, value in values.items())
-
-
-def _get_function_key(config: ModelConfig) -> tuple[object, ...]:
-    """Return the parts of a config that determine what a model computes from its weights."""
-    return config.shuffle_seed, config.layout.tensor_specs(), config.architecture
 
 
 def create_run_from_model(

@@ -32,7 +32,8 @@ from spikemesh.lm.model.file_format import read_model_file
 from spikemesh.lm.model.metadata import MODEL_KEY, build_model_metadata, parse_model_metadata
 from spikemesh.lm.model.runtime_index import INDEX_NAME, get_file_shapes, plan_compact_file
 from spikemesh.lm.model.weights import DenseView, Floats, ModelWeights
-from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
+from spikemesh.lm.tokenizer.bpe import HASH_BYTES
+from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, TOKENIZER_HASH_NAME, WEIGHT_FORMAT_KEY
 from spikemesh.utils.units import quote_path
 
 Configs = Mapping[Path, ModelConfig]
@@ -46,6 +47,7 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
     """
     files = [*models] if mask is None else [*models, mask]
     configs = {model.path: config for model in models if (config := read_config(model)) is not None}
+    _require_same_tokenizer(models, configs)
     _require_same_architecture(configs)
     _reject_sparse_state_dicts(models, configs)
     config = None
@@ -99,6 +101,32 @@ def _find_differing(configs: Configs, get_key: Callable[[ModelConfig], object]) 
     """Name two files whose configs have different keys, or return None if all keys are equal."""
     pairs = pairwise((path, get_key(config)) for path, config in configs.items())
     return next((f"{path} and {other}" for (path, key), (other, other_key) in pairs if key != other_key), None)
+
+
+def _require_same_tokenizer(models: Sequence[Checkpoint], configs: Configs) -> None:
+    """Compare model files, state dicts and exports alike. A checkpoint that records no tokenizer is not checked."""
+    paths: dict[tuple[int, ...], Path] = {}
+    for model in models:
+        config = configs.get(model.path)
+        tokenizer_hash = _read_tokenizer_hash(model) if config is None else config.tokenizer.hash
+        if tokenizer_hash is not None:
+            paths.setdefault(tokenizer_hash, model.path)
+    if len(paths) > 1:
+        first, second, *_ = paths.values()
+        raise CheckpointError(
+            f"{first} and {second} have different tokenizers, so their weights belong to different tokens.",
+            hint="Merge only models that descend from the same model. `spikemesh init --from` starts a run that keeps "
+            "a model's tokenizer.",
+        )
+
+
+def _read_tokenizer_hash(model: Checkpoint) -> tuple[int, ...] | None:
+    tensor = model.tensors.get(TOKENIZER_HASH_NAME)
+    if tensor is None or (tensor.dtype, tensor.shape) != (ALL_DTYPES["I64"], (HASH_BYTES,)):
+        return None
+    data = bytearray(tensor.size_bytes)
+    tensor.read(0, memoryview(data))
+    return tuple(np.frombuffer(data, "<i8").tolist())
 
 
 def _require_same_architecture(configs: Configs) -> None:

@@ -22,7 +22,7 @@ from spikemesh.checkpoint.plan.config_checks import check_labels, check_vocabula
 from spikemesh.checkpoint.plan.tensors import MASK_SUFFIXES, MergedTensor, Plan
 from spikemesh.checkpoint.recipe import MergeRecipe
 from spikemesh.errors import CheckpointError
-from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
+from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, TOKENIZER_HASH_NAME
 from spikemesh.utils.units import format_list, quote_path
 
 MAX_SCALE_BYTES = 64 << 20
@@ -32,6 +32,12 @@ OTHER_FORMS = re.compile(
 """Matches the tensors that replace a module's `weight` under weight norm, spectral norm, quantization or PEFT."""
 LM_HEAD_ARCHITECTURES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM", "ForConditionalGeneration")
 """Suffixes of the transformers architectures that have a language modeling head."""
+IDENTITY_TENSORS = {
+    SHUFFLE_SEED_NAME: "their weights belong to different synapses. Save the models with `save_pretrained`, and merge "
+    "those files",
+    TOKENIZER_HASH_NAME: "they have different tokenizers. Merge only models that descend from the same model",
+}
+"""The tensors of a spikemesh model that say what its weights stand for, each with what a difference means."""
 
 
 def check_plan(plan: Plan, settings: MergeRecipe, *, recorded: bool) -> None:
@@ -51,7 +57,7 @@ def check_plan(plan: Plan, settings: MergeRecipe, *, recorded: bool) -> None:
         _require_matching_names(plan, settings.strip_prefix)
     _reject_lora_factors(plan)
     _require_equal_scales(plan)
-    _require_equal_shuffle_seeds(plan)
+    _require_equal_identities(plan)
     _require_consistent_tying(plan, None if recorded else plan.base)
     if not recorded:
         check_labels(plan)
@@ -143,17 +149,17 @@ def describe_stripped_submodules(plan: Plan, prefixes: Sequence[str]) -> tuple[s
     return ()
 
 
-def _require_equal_shuffle_seeds(plan: Plan) -> None:
-    """Reject spikemesh models with different sparsity patterns, in which equal indices stand for different synapses."""
+def _require_equal_identities(plan: Plan) -> None:
+    """Reject spikemesh models in which equal indices stand for different synapses or tokens."""
     tables = plan.tables.values()
-    for name in (tensor.name for tensor in plan.tensors if tensor.name.rpartition(".")[2] == SHUFFLE_SEED_NAME):
+    for name in (tensor.name for tensor in plan.tensors):
+        consequence = IDENTITY_TENSORS.get(name.rpartition(".")[2])
+        if consequence is None:
+            continue
         paths = {_read_scale(table.tensors[name]): table.checkpoint.path for table in tables if name in table.tensors}
         if len(paths) > 1:
             first, second, *_ = paths.values()
-            raise CheckpointError(
-                f"{first} and {second} have different values of {name[:200]!r}, so their weights belong to different "
-                "synapses. Save the models with `save_pretrained`, and merge those files."
-            )
+            raise CheckpointError(f"{first} and {second} have different values of {name[:200]!r}, so {consequence}.")
 
 
 def _require_same_form(plan: Plan) -> None:

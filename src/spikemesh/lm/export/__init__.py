@@ -3,6 +3,5 @@
 Modules:
     export: Writes the folder. It imports neither torch nor transformers.
     card: The model card.
-    tokenizer: The files of the byte tokenizer.
     modeling_spikemesh: The model code that is copied into the folder.
 """

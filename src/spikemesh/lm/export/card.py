@@ -27,11 +27,11 @@ The model needs only torch and transformers. Its code is in this folder.
 from transformers import pipeline
 
 generator = pipeline("text-generation", "PATH_OR_REPOSITORY", trust_remote_code=True)
-print(generator("The ", max_new_tokens=200)[0]["generated_text"])
+print(generator("The", max_new_tokens=200)[0]["generated_text"])
 ```
 
-Each token is one byte. The model has a recurrent state of fixed size, so it has no context limit. It was not trained to
-end a text, and this export cannot be fine-tuned."""
+The model has a recurrent state of fixed size, so it has no context limit. Generation stops at the end-of-text token.
+End a prompt with a whole word, because a blank belongs to the next token. This export cannot be fine-tuned."""
 
 
 class Measurement(NamedTuple):
@@ -45,8 +45,8 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
     """Return the text of `README.md`. `run` is None for a model that comes from a file."""
     title = "spikemesh model" if run is None else _sanitize(run.genesis.name)
     summary = (
-        f"A byte-level spiking language model with {weights.config.layout.num_parameters:,} trainable parameters. "
-        f"Exported by spikemesh {__version__}."
+        f"A spiking language model with {weights.config.layout.num_parameters:,} trainable parameters, and a "
+        f"byte-level BPE tokenizer of {len(weights.config.tokenizer):,} tokens. Exported by spikemesh {__version__}."
     )
     sections = [
         "\n".join(["---", *_iter_front_matter(title, measurement), "---"]),
@@ -70,7 +70,7 @@ def _iter_front_matter(title: str, measurement: Measurement | None) -> Iterator[
     fields: dict[str, object] = {
         "library_name": "transformers",
         "pipeline_tag": "text-generation",
-        "tags": ["spikemesh", "spiking-neural-network", "byte-level"],
+        "tags": ["spikemesh", "spiking-neural-network"],
     }
     if measurement is not None:
         dataset = _sanitize(measurement.dataset)
@@ -91,7 +91,7 @@ def _describe_measurement(measurement: Measurement | None) -> str:
     return (
         "| dataset | documents | bytes | loss (bits per byte) |\n|---|--:|--:|--:|\n"
         f"| `{_sanitize(dataset)}` | {result.num_documents:,} | {result.num_bytes:,} | {result.bits_per_byte:.4f} |\n\n"
-        f"These weights were scored as by {command}: each document starts from a newline, and the state is "
+        f"These weights were scored as by {command}: each document starts from the end-of-text token, and the state is "
         "carried to its end. Overlap with the training data was not checked."
     )
 

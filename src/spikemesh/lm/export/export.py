@@ -1,33 +1,32 @@
 """Write a Hugging Face model folder. This is `spikemesh.export_hf` and `spikemesh export --format hf`.
 
-The folder must load without spikemesh, so it gets copies of two source files: `modeling_spikemesh.py`, and `ngrams.py`,
-which that file imports.
+The folder must load without spikemesh, so it gets a copy of the source file `modeling_spikemesh.py`.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import CheckpointError
-from spikemesh.kernels.spiking import ngrams
 from spikemesh.lm.data import DocumentStream
 from spikemesh.lm.evaluation import Evaluation, evaluate_weights
 from spikemesh.lm.export.card import Measurement, render_card
-from spikemesh.lm.export.tokenizer import SPECIAL_IDS, build_tokenizer, build_tokenizer_config
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE
 from spikemesh.lm.loading import find_source_run, read_model_and_run
 from spikemesh.lm.model import ModelConfig, ModelWeights, Role
-from spikemesh.lm.model.layout import VOCAB_SIZE
+from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME, describe_tokenizer
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset
 from spikemesh.utils.files.os_errors import check_writable, os_errors
+from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
 from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
@@ -41,18 +40,19 @@ FILE_NAMES = frozenset(
         "generation_config.json",
         "model.safetensors",
         f"{MODULE}.py",
-        "ngrams.py",
         "tokenizer.json",
         "tokenizer_config.json",
     }
 )
 CONFIG_FIELDS = (
-    *("d_model", "d_ff", "num_layers", "num_groups", "conv_size", "max_event", "gate", "norm"),
-    *("fast_weight_heads", "copy_length", "history_length"),
+    *("vocab_size", "d_model", "d_embedding", "d_ff", "num_layers", "num_groups", "conv_size"),
+    *("max_event", "gate", "norm", "fast_weight_heads", "copy_length"),
     "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse models that connect different neurons.
 )
 """The attributes of `ModelConfig` that go into `config.json`."""
-TOKEN_IDS = {f"{role}_token_id": byte for role, byte in SPECIAL_IDS.items()}
+SPECIAL_ROLES = ("bos", "eos", "pad")
+"""The end-of-text token has all of these roles."""
+TOKEN_IDS = {f"{role}_token_id": END_OF_TEXT for role in SPECIAL_ROLES}
 
 
 def export_hf(
@@ -66,7 +66,7 @@ def export_hf(
 ) -> Evaluation | None:
     """Export a model as a folder that Hugging Face transformers loads with `trust_remote_code=True`.
 
-    The folder holds the config, the float32 weights, the model's code, a byte tokenizer and a model card. Loading it
+    The folder holds the config, the float32 weights, the model's code, the tokenizer and a model card. Loading it
     needs only torch and transformers. It appears complete or not at all.
 
     Args:
@@ -111,12 +111,11 @@ def export_hf(
     files: dict[str, Data] = {
         "README.md": render_card(weights, run, measurement).encode(),
         "config.json": _encode_json(_build_config(weights.config)),
-        "generation_config.json": _encode_json(_build_generation_config()),
+        "generation_config.json": _encode_json(_build_generation_config(weights.config)),
         "model.safetensors": iter_tensor_file_parts(tensors, {"format": "pt"}),
-        f"{MODULE}.py": _read_model_code(),
-        "ngrams.py": Path(ngrams.__file__).read_bytes(),
-        "tokenizer.json": _encode_json(build_tokenizer()),
-        "tokenizer_config.json": _encode_json(build_tokenizer_config()),
+        f"{MODULE}.py": Path(__file__).with_name(f"{MODULE}.py").read_bytes(),
+        "tokenizer.json": _encode_json(describe_tokenizer(weights.config.tokenizer)),
+        "tokenizer_config.json": _encode_json(_build_tokenizer_config()),
     }
     _check_destination(out, force=force)  # Again, because scoring can take hours.
     with os_errors("writing", out):
@@ -144,15 +143,17 @@ def _check_destination(out: Path, *, force: bool) -> None:
 
 
 def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
-    """Return the parameters, and the *shuffles*: the fixed permutations of the inputs of the block-sparse matrices.
+    """Return the parameters, the hash of the tokenizer, and the shuffles.
 
-    spikemesh derives the shuffles from a seed. Storing them spares the exported code that step.
+    A *shuffle* is the fixed permutation of a block-sparse matrix's inputs. spikemesh derives the shuffles from a seed.
+    Storing them spares the exported code that step.
     """
     layout = weights.config.layout
     tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}
     for matrix in layout.matrices.values():
         if matrix.role is not Role.HEAD:
             tensors[f"{matrix.source}_shuffle"] = layout.get_permutation(matrix)
+    tensors[TOKENIZER_HASH_NAME] = np.array(weights.config.tokenizer.hash, np.int64)
     return tensors
 
 
@@ -166,23 +167,28 @@ def _build_config(config: ModelConfig) -> dict[str, Any]:
             "AutoModelForCausalLM": f"{MODULE}.SpikemeshForCausalLM",
         },
         "dtype": "float32",
-        "vocab_size": VOCAB_SIZE,
         **TOKEN_IDS,
         **{name: getattr(config, name) for name in CONFIG_FIELDS},
-        "tables": {table.key: asdict(table) for table in config.tables},
     }
 
 
-def _build_generation_config() -> dict[str, Any]:
+def _build_generation_config(config: ModelConfig) -> dict[str, Any]:
     """Return the sampling defaults of `spikemesh generate`."""
-    sampling = {"do_sample": True, "temperature": DEFAULT_TEMPERATURE, "top_k": 0}
-    return {**TOKEN_IDS, **sampling, "suppress_tokens": [*SPECIAL_IDS.values()]}
+    values: dict[str, Any] = {**TOKEN_IDS, "do_sample": True, "temperature": DEFAULT_TEMPERATURE, "top_k": 0}
+    if unused_ids := range(len(config.tokenizer), config.vocab_size):
+        values["suppress_tokens"] = list(unused_ids)
+    return values
 
 
-def _read_model_code() -> bytes:
-    """Return the model's source, changed to import the folder's copy of `ngrams`."""
-    code = Path(__file__).with_name(f"{MODULE}.py").read_bytes()
-    return code.replace(f"from {ngrams.__name__} import".encode(), b"from .ngrams import")
+def _build_tokenizer_config() -> dict[str, Any]:
+    return {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        **{f"{role}_token": END_OF_TEXT_NAME for role in SPECIAL_ROLES},
+        "split_special_tokens": True,  # As in training, a text that contains the token's name is ordinary text.
+        "clean_up_tokenization_spaces": False,
+        "model_input_names": ["input_ids", "attention_mask"],
+        "padding_side": "left",
+    }
 
 
 def _encode_json(value: object) -> bytes:

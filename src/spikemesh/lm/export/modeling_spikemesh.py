@@ -1,4 +1,4 @@
-"""A byte-level spiking language model for Hugging Face transformers, exported by spikemesh.
+"""A spiking language model for Hugging Face transformers, exported by spikemesh.
 
 The model is a stack of residual blocks of leaky integrate-and-fire (LIF) neurons. It has no attention: it reads one
 token at a time, and keeps a state of fixed size. Each layer's `forward` handles one token. It takes the layer's state,
@@ -7,10 +7,10 @@ and returns its output and the new state.
 A neuron's input is its *current*, and what it sends when it fires is an *event*: an integer up to `max_event`, times
 a fixed unit. The constants below must equal those with which spikemesh has trained the model.
 
-Shapes: B batch, L tokens, D model width, N neurons, H fast-weight heads, G groups, W copy window.
+Shapes: B batch, L tokens, D model width, N neurons, H fast-weight heads, G groups, W copy window, V vocabulary.
 """
 
-# This file is copied into every export. It may import only torch, transformers and the n-gram module.
+# This file is copied into every export. It may import only torch and transformers.
 
 from __future__ import annotations
 
@@ -24,8 +24,6 @@ from torch import Tensor, nn
 from transformers import GenerationMixin, PretrainedConfig, PreTrainedModel
 from transformers.modeling_outputs import CausalLMOutputWithPast
 
-from spikemesh.kernels.spiking.ngrams import lookup_rows
-
 State = dict[str, Tensor]
 """What one layer carries from token to token. The first axis of each tensor is the batch."""
 
@@ -34,10 +32,10 @@ NUM_KEY_GROUPS = 8
 NUM_KEYS = 64
 HEAD_DIM = 32
 ROW_DECAY = 63 / 64
-COPY_WINDOW = 4096
-COPY_GAIN_SCALE = 8.0
-MAX_MATCH_LOGIT = 40.0
-MIN_LOG_PRIOR = -20.0
+COPY_WINDOW = 1024
+MAX_COPY_EXPONENT = 30.0
+END_OF_TEXT = 256
+TOKENIZER_HASH_BYTES = 8
 IGNORED_LABEL = -100
 
 
@@ -47,6 +45,8 @@ class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
     model_type = "spikemesh"
 
     d_model: int
+    d_embedding: int
+    """The width of the embedding and of the output layer. It divides `d_model`."""
     d_ff: int
     """Hidden neurons per block, without those of the fast weights."""
     num_layers: int
@@ -60,10 +60,6 @@ class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
     fast_weight_heads: int
     copy_length: int
     """The longest match that the copy head tells apart, or 0 without a copy head."""
-    history_length: int
-    """How many previous tokens the tables and the copy head read."""
-    tables: dict[str, dict[str, int]]
-    """The embedding tables for hashed n-grams, the current word and the position in the line."""
 
 
 class LIF(nn.Module):
@@ -132,27 +128,6 @@ def fast_weights(x: Tensor, rows: Tensor, previous: Tensor) -> tuple[Tensor, Ten
     return (winners * rows).sum(2).flatten(1) * (2 / NUM_KEY_GROUPS), rows, winners
 
 
-class Embedding(nn.Module):
-    """Starts the residual stream: the embedding of a byte, plus those of the n-grams that end in it."""
-
-    def __init__(self, config: SpikemeshConfig) -> None:
-        super().__init__()
-        self.tables = config.tables
-        self.bytes = nn.Parameter(torch.zeros(config.vocab_size, config.d_model))
-        self.ngrams = nn.ParameterDict()
-        for key, table in self.tables.items():
-            self.ngrams[key] = nn.Parameter(torch.zeros(table["num_rows"], table["width"]))
-
-    def forward(self, history: Tensor) -> Tensor:
-        """Embed the last byte of `history` [B, tokens] as [B, D]."""
-        u = self.bytes[history[:, -1]]
-        for key, table in self.tables.items():
-            (rows,) = lookup_rows(table["order"], table["num_rows"], history.T, length=1)
-            first = table["first_channel"]
-            u[:, first : first + table["width"]] += self.ngrams[key][rows]
-        return u
-
-
 class Block(nn.Module):
     """A residual block with two populations of neurons. Their events are shuffled before a matrix reads them."""
 
@@ -198,51 +173,59 @@ class Block(nn.Module):
 
 
 class Head(nn.Module):
-    """The output layer. It reads the residual stream as a block does, and has one dense matrix."""
+    """The output layer. It folds the residual stream to its own width, reads it as a block does, and is dense."""
 
     def __init__(self, config: SpikemeshConfig) -> None:
         super().__init__()
         self.config = config
-        self.conv = CausalConv(config.d_model, config.conv_size)
-        self.input = LIF(config.d_model, config.max_event)
-        self.w_out = BlockLinear(config.d_model, config.vocab_size, num_groups=1)
-        self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_model]}
+        self.conv = CausalConv(config.d_embedding, config.conv_size)
+        self.input = LIF(config.d_embedding, config.max_event)
+        self.w_out = BlockLinear(config.d_embedding, config.vocab_size, num_groups=1)
+        self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_embedding]}
 
     def forward(self, u: Tensor, state: State) -> tuple[Tensor, State]:
-        """Turn the residual stream `u` [B, D] into logits [B, 256]."""
+        """Turn the residual stream `u` [B, D] into logits [B, V]."""
         state = dict(state)
-        x, state["conv"] = self.conv(norm(self.config, u), state["conv"])
+        folded = u.reshape(len(u), -1, self.config.d_embedding).sum(1)
+        x, state["conv"] = self.conv(norm(self.config, folded), state["conv"])
         a, state["input"] = self.input(x, state["input"])
         return self.w_out(a), state
 
 
 class CopyHead(nn.Module):
-    """Raises the logits of the bytes that followed earlier occurrences of the latest bytes."""
+    """Raises the logits of the document's recent tokens, above all of those that followed the latest ones before."""
 
     def __init__(self, config: SpikemeshConfig) -> None:
         super().__init__()
-        self.vocab_size = config.vocab_size
-        self.match_logit = nn.Parameter(torch.zeros(config.copy_length))
+        self.max_match = config.copy_length
+        self.match_logit = nn.Parameter(torch.zeros(config.copy_length + 1))
         self.decay_logit = nn.Parameter(torch.zeros(1))
-        self.prior = nn.Parameter(torch.zeros(1))
         self.gain = nn.Parameter(torch.zeros(1))
+        self.damping = nn.Parameter(torch.zeros(1))
 
-    def forward(self, history: Tensor, matches: Tensor, num_generated: int) -> tuple[Tensor, Tensor]:
-        """Return logits [B, 256] and the new `matches`, after the last byte of `history`.
+    def forward(self, logits: Tensor, token: Tensor, state: State, num_generated: int) -> tuple[Tensor, State]:
+        """Raise the `logits` [B, V] that the model has computed after `token` [B].
 
-        `matches` [B, W] counts the final bytes that the text has in common with itself at the distances 1 to W. Each
-        match votes for the byte that followed it, with a score that depends on its length and decays with its distance.
+        The state's `recent` [B, W] holds the document's tokens by age, and then end-of-text tokens. `matches` [B, W]
+        counts how many of the tokens before each of them equal the latest ones. Each recent token votes for itself,
+        with a strength that depends on its match and decays with its age.
         """
-        recent = history[:, -COPY_WINDOW - 1 :].flip(1)
-        matches = (matches + 1).clamp_max(len(self.match_logit)) * (recent[:, 1:] == recent[:, :1])
+        token = token[:, None]
+        matches = (state["matches"] + 1).clamp_max(self.max_match) * (state["recent"] == token)
+        recent = torch.cat([token, state["recent"][:, :-1]], 1).masked_fill(token == END_OF_TEXT, END_OF_TEXT)
+
         lengths = matches
-        if num_generated:  # Against loops, keep only matches that are longer than all those within generated text.
-            lengths = lengths * (lengths > lengths[:, :num_generated].amax(1, keepdim=True))
-        decay = self.decay_logit.sigmoid() ** torch.arange(1, COPY_WINDOW + 1, device=recent.device)
-        scores = F.pad(self.match_logit.clamp_max(MAX_MATCH_LOGIT).exp(), (1, 0))[lengths] * decay
-        total = self.prior.clamp_min(MIN_LOG_PRIOR).exp() + scores.sum(1, keepdim=True)
-        votes = scores.new_zeros(len(scores), self.vocab_size).scatter_add(1, recent[:, :-1].clamp_min(0), scores)
-        return votes * (COPY_GAIN_SCALE * self.gain / total), matches
+        if num_generated:
+            # A model that copies from its own output soon loops. So a match counts as only one token long, unless it
+            # is longer than all matches in that output.
+            longest_repeat = matches[:, :num_generated].amax(1, keepdim=True)
+            lengths = torch.where(matches > longest_repeat, matches, matches.clamp_max(1))
+        weights = self.match_logit.clamp_max(MAX_COPY_EXPONENT).exp()
+        decay = self.decay_logit.sigmoid() ** torch.arange(COPY_WINDOW, device=recent.device)
+        strengths = weights[lengths] * decay * (recent != END_OF_TEXT)
+        votes = torch.zeros_like(logits).scatter_add(1, recent, strengths)
+        exponents = (-self.damping * logits).clamp(-MAX_COPY_EXPONENT, MAX_COPY_EXPONENT)
+        return logits + self.gain * torch.log1p(votes * exponents.exp()), {"recent": recent, "matches": matches}
 
 
 @dataclass
@@ -250,7 +233,7 @@ class SpikemeshCache:
     """The recurrent state of a batch of texts. Its size does not depend on their length."""
 
     states: list[State]
-    """The latest tokens, matches and logits, and then the state of each block and of the output layer."""
+    """The latest token and logits, and then the state of each block, of the output layer and of the copy head."""
     num_tokens: int
     """The number of positions read so far, including padding."""
     is_compileable = False
@@ -264,7 +247,7 @@ class SpikemeshCache:
 
 
 class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no-untyped-call]
-    """Predicts the next byte. The model is for inference only."""
+    """Predicts the next token. The model is for inference only."""
 
     config: SpikemeshConfig
     config_class = SpikemeshConfig
@@ -273,41 +256,35 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
 
     def __init__(self, config: SpikemeshConfig) -> None:
         super().__init__(config)
-        self.embedding = Embedding(config)
+        self.embedding = nn.Embedding(config.vocab_size, config.d_embedding)
         self.blocks = nn.ModuleList(Block(config) for _ in range(config.num_layers))
         self.head = Head(config)
         self.copy_head = CopyHead(config) if config.copy_length else None
+        # Only `spikemesh merge` reads this, to refuse models with different tokenizers.
+        self.register_buffer("tokenizer_hash", torch.zeros(TOKENIZER_HASH_BYTES, dtype=torch.int64))
         self.post_init()  # type: ignore[no-untyped-call]
 
     def _make_initial_states(self, batch_size: int) -> list[State]:
-        """Return the states before the first token: zeros, and a history that is filled with -1."""
-        like = self.embedding.bytes
-        text = {
-            "history": like.new_full((batch_size, self.config.history_length + 1), -1, dtype=torch.int64),
-            "matches": like.new_zeros(batch_size, COPY_WINDOW if self.copy_head else 0, dtype=torch.int64),
-            "logits": like.new_zeros(batch_size, self.config.vocab_size),
-        }
+        """Return the states after the end-of-text token, which precedes every text."""
+        like = self.embedding.weight
+        states: list[State] = [{}]
         layers: list[Any] = [*self.blocks, self.head]
-        states = [text]
         for layer in layers:
             states.append({name: like.new_zeros(batch_size, *shape) for name, shape in layer.state_shapes.items()})
-        return states
+        recent = like.new_full((batch_size, COPY_WINDOW), END_OF_TEXT, dtype=torch.int64)
+        states.append({} if self.copy_head is None else {"recent": recent, "matches": torch.zeros_like(recent)})
+        return self._step(recent[:, 0], states, num_generated=0)
 
     def _step(self, token: Tensor, states: list[State], num_generated: int) -> list[State]:
         """Return the states after reading `token` [B]. The first of them holds the logits."""
-        text, *block_states, head_state = states
-        history = torch.cat([text["history"][:, 1:], token[:, None]], 1)
-        matches = text["matches"]
-
-        u = self.embedding(history)
+        _, *block_states, head_state, copy_state = states
+        u = self.embedding(token).repeat(1, self.config.d_model // self.config.d_embedding)
         for index, block in enumerate(self.blocks):
             u, block_states[index] = block(u, block_states[index])
         logits, head_state = self.head(u, head_state)
         if self.copy_head is not None:
-            copy_logits, matches = self.copy_head(history, matches, num_generated)
-            logits = logits + copy_logits
-
-        return [{"history": history, "matches": matches, "logits": logits}, *block_states, head_state]
+            logits, copy_state = self.copy_head(logits, token, copy_state, num_generated)
+        return [{"token": token.clone(), "logits": logits}, *block_states, head_state, copy_state]
 
     @torch.no_grad()
     def forward(
@@ -320,21 +297,24 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         num_generated: int = 0,
         return_dict: bool = True,
     ) -> Any:
-        """Predict the next byte at every position.
+        """Predict the next token at every position.
+
+        A text starts with the end-of-text token. Some tools prepend that token and others do not, so the model always
+        reads it first, and skips an end-of-text token that directly follows another. Both kinds get the same logits.
 
         Args:
-            input_ids: Bytes [B, L]. The start token is read as a newline.
+            input_ids: Tokens [B, L].
             attention_mask: 0 for padding, which may be anywhere. A padded position leaves the state unchanged, and
                 repeats the previous logits. Only the last L columns are used.
             cache: The state from an earlier call, to continue its texts. It is not modified.
             labels: The targets [B, L], usually `input_ids`. They are shifted here. Padding and -100 are ignored.
             use_cache: Whether to return the state.
-            num_generated: How many of the last tokens the model generated itself. The copy head does not copy from
-                them, which prevents loops. `generate` sets this.
+            num_generated: How many of the last tokens the model generated itself. The copy head does not copy long
+                passages from them, which prevents loops. `generate` sets this.
             return_dict: False returns a tuple.
 
         Returns:
-            The mean loss in nats per byte if there are labels, the logits [B, L, 256], and the state.
+            The mean loss in nats per token if there are labels, the logits [B, L, V], and the state.
 
         Raises:
             ValueError: If `input_ids` is empty or does not have two axes.
@@ -345,14 +325,16 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         if self.training and labels is not None:
             raise RuntimeError("this model is for inference only. Call model.eval(), or train it with spikemesh")
         length = input_ids.shape[1]
-        tokens = input_ids.long().masked_fill(input_ids == self.config.bos_token_id, ord("\n"))
+        tokens = input_ids.long()
         is_text = (torch.ones_like(tokens) if attention_mask is None else attention_mask[:, -length:]).bool()
         cache = cache or SpikemeshCache(self._make_initial_states(len(tokens)), 0)
         states = cache.states
         outputs = []
-        for token, rows, is_unpadded in zip(tokens.T, is_text.T, is_text.all(0).tolist(), strict=True):
+        for token, is_unpadded in zip(tokens.T, is_text.T, strict=True):
+            is_repeated_end = (token == END_OF_TEXT) & (states[0]["token"] == END_OF_TEXT)
+            rows = is_unpadded & ~is_repeated_end
             new_states = self._step(token, states, num_generated)
-            if not is_unpadded:
+            if not rows.all():
                 new_states = [_select_rows(rows, new, old) for new, old in zip(new_states, states, strict=True)]
             states = new_states
             outputs.append(states[0]["logits"])

@@ -111,6 +111,14 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         self._check_density()
         self._check_sizes()
 
+    def __rich_repr__(self) -> list[tuple[str, object]]:  # type: ignore[override]
+        """Return the fields to display. The tokenizer stands in for its merges, which would fill many pages."""
+        fields: dict[str, object] = {**self.to_dict(), "merges": self.tokenizer}
+        return list(fields.items())
+
+    def __repr__(self) -> str:
+        return f"ModelConfig({', '.join(f'{name}={value!r}' for name, value in self.__rich_repr__())})"
+
     def _check_density(self) -> None:
         if self.density not in DENSITIES:
             raise ValueError(f"density must be one of {', '.join(map(str, DENSITIES))}; got {self.density}")

@@ -25,7 +25,7 @@ from spikemesh.lm.layers.functional import call_with_recomputation
 from spikemesh.lm.model.blocks import Block, Embedding, Head, LayerState
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.file_format import read_model_file, save_weights
-from spikemesh.lm.model.state_dict import add_shuffle_seed, convert_state_dict
+from spikemesh.lm.model.state_dict import add_identity, convert_state_dict
 from spikemesh.lm.model.weights import ModelWeights
 from spikemesh.lm.pretrained import find_model
 from spikemesh.lm.tokenizer import END_OF_TEXT
@@ -80,13 +80,23 @@ class SpikingLM(nn.Module):
     The constructor leaves the matrices at zero. Use `initialize` or `from_pretrained` to get a usable model.
 
     `load_state_dict` accepts the state dict of any model with the same config, and the tensors of a float32 model file.
-    The matrices are sparse, and `shuffle_seed` chooses which neurons they connect. Weights for other connections raise
-    `RuntimeError`.
+    The matrices are sparse, and `shuffle_seed` chooses which neurons they connect. Weights for other connections or for
+    another tokenizer raise `RuntimeError`. The tensors of a dense file do not record their tokenizer, so load such a
+    file with `from_pretrained`.
 
     Under `torch.autocast`, the matrix products run in half precision while the potentials and the residual stream
     stay in float32. Do not convert the model itself to half precision.
 
+    Example:
+        >>> import spikemesh, torch
+        >>> model = spikemesh.SpikingLM.from_pretrained("storybook")
+        >>> tokenizer = model.config.tokenizer
+        >>> tokens = [256, *tokenizer.encode("Once upon a")]  # A text starts with the end-of-text token.
+        >>> logits, state = model(torch.tensor([tokens]))
+        >>> next_bytes = tokenizer.decode([int(logits[0, -1].argmax())])
+
     Attributes:
+        config: The architecture and the tokenizer.
         activation_checkpointing: If set to True, only the residual stream is saved between blocks, and the backward
             pass recomputes the rest. This costs a second forward pass.
     """
@@ -99,7 +109,7 @@ class SpikingLM(nn.Module):
         self.head = Head(config)
         self.copy_head = CopyHead(config.copy_length) if config.copy_length else None
         self.activation_checkpointing = False
-        self.register_state_dict_post_hook(add_shuffle_seed)  # type: ignore[no-untyped-call]
+        self.register_state_dict_post_hook(add_identity)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_pre_hook(convert_state_dict)  # type: ignore[no-untyped-call]
 
     @classmethod

@@ -60,6 +60,13 @@ def build_index(config: ModelConfig, weight_format: WeightFormat, offsets: Mappi
     return np.pad(index, (0, len(index) % 2)).view("<i8")
 
 
+def has_same_tokenizer(index: npt.NDArray[np.int64], config: ModelConfig) -> bool:
+    """Return whether an untrusted index holds the tokenizer of `config`."""
+    header = _build_header(config, "float")
+    start = len(header) - 2 * len(config.tokenizer.merges) - 1  # The number of merges precedes two lists of them.
+    return np.array_equal(index.ravel().view("<u4")[start : len(header)], header[start:])
+
+
 def _build_header(config: ModelConfig, weight_format: WeightFormat) -> npt.NDArray[np.uint32]:
     """Return the words of the config and the tokenizer."""
     tokenizer = config.tokenizer

@@ -193,7 +193,12 @@ def _parse_value(text: str) -> object:
 
 def _format_fields(config: BaseConfig) -> Iterator[str]:
     """Yield one TOML line per field, with its description as a comment."""
+    from spikemesh.lm.model import ModelConfig
+
     for field in msgspec.structs.fields(config):
+        if field.name == "merges" and isinstance(config, ModelConfig) and config.merges:
+            yield f"# merges is too long to show. It holds a tokenizer of {len(config.tokenizer):,} tokens."
+            continue
         line = f"{field.name} = {json.dumps(getattr(config, field.name))}"
         descriptions = [meta.description for meta in getattr(field.type, "__metadata__", ()) if meta.description]
         yield f"{line:<28}  # {descriptions[0]}" if descriptions else line

@@ -7,6 +7,7 @@ ones. The C runtime does the encoding. It cuts a text into *words*, and merges o
 from __future__ import annotations
 
 import base64
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Protocol, SupportsBytes
@@ -25,6 +26,7 @@ BYTE_VOCAB_SIZE = 257
 MAX_VOCAB_SIZE = 1 << 16
 MAX_TOKEN_BYTES = 32
 BLOCK_BYTES = 1 << 16
+HASH_BYTES = 8
 
 
 class LazyBytes(Protocol):
@@ -72,9 +74,20 @@ class Tokenizer:
         """Return the number of tokens, including the end-of-text token."""
         return len(self.token_bytes)
 
+    def __repr__(self) -> str:
+        return f"<Tokenizer with {len(self):,} tokens>"
+
+    @property
+    def hash(self) -> tuple[int, ...]:
+        """Eight bytes that tell tokenizers apart where there is no room for the merges, as in a state dict."""
+        return tuple(hashlib.sha256(self._pack()).digest()[:HASH_BYTES])
+
+    def _pack(self) -> bytes:
+        return np.array(self.merges, "<u2").tobytes()
+
     def to_base64(self) -> str:
         """Return the merges as a model's config stores them. `parse_tokenizer` is the inverse."""
-        return base64.b64encode(np.array(self.merges, "<u2").tobytes()).decode()
+        return base64.b64encode(self._pack()).decode()
 
     def encode(self, text: str | bytes) -> Tokens:
         """Return the tokens of a text as int64 [L], without an end-of-text token. A string is encoded as UTF-8."""

@@ -62,13 +62,14 @@ def describe_tokenizer(tokenizer: Tokenizer) -> dict[str, Any]:
     spellings = ["".join(byte_spellings[byte] for byte in token) for token in tokenizer.token_bytes]
     spellings[END_OF_TEXT] = END_OF_TEXT_NAME
     vocabulary = {spelling: token for token, spelling in enumerate(spellings)}
-    merges = [f"{spellings[left]} {spellings[right]}" for left, right in tokenizer.merges]
+    # The other form of a merge is one string, which the library would skip as a comment if it began with "#version".
+    merges = [[spellings[left], spellings[right]] for left, right in tokenizer.merges]
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
     end_of_text = {"id": END_OF_TEXT, "content": END_OF_TEXT_NAME, "special": True, **flags}
     return _describe(vocabulary, merges) | {"added_tokens": [end_of_text]}
 
 
-def _describe(vocabulary: dict[str, int], merges: list[str]) -> dict[str, Any]:
+def _describe(vocabulary: dict[str, int], merges: list[list[str]]) -> dict[str, Any]:
     split = {"type": "Split", "pattern": {"Regex": WORD_PATTERN}, "behavior": "Isolated", "invert": False}
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": False}
     return {

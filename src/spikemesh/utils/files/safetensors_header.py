@@ -35,6 +35,11 @@ Its value is "float", "int8" or "int4".
 """
 SHUFFLE_SEED_NAME = "shuffle_seed"
 """The int64 scalar that records, in a compact file or a state dict, which sparsity pattern the weights belong to."""
+TOKENIZER_HASH_NAME = "tokenizer_hash"
+"""The int64 [8] that records, in a state dict or a Hugging Face export, which tokenizer the weights belong to.
+
+Each element is one byte of the hash, so that it survives a conversion of all tensors to half precision.
+"""
 
 Entry = tuple[str, str, tuple[int, ...], int]
 """Name, safetensors dtype, shape, size in bytes."""

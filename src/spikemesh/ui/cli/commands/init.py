@@ -36,7 +36,7 @@ from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
-    from spikemesh.lm.create import Inheritance, RunRequest
+    from spikemesh.lm.create import Inheritance, RunRequest, TokenizerFit
     from spikemesh.lm.data import Corpus
 
 
@@ -49,8 +49,8 @@ def init(
     data: Annotated[
         Path | None,
         typer.Option(
-            help="Dataset that the first node will train on. A sample of it is also used to tune the initial model, so "
-            f"that the neurons start out firing neither too rarely nor too often. {DATA_HELP}"
+            help="Dataset that the first node will train on. The tokenizer is learned from a sample of it, and the "
+            f"initial firing rates are tuned on it. {DATA_HELP}"
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
@@ -60,7 +60,7 @@ def init(
         typer.Option(
             "--from",
             help="Start from a trained model: another run's folder, one of its restore points, a model file, or "
-            "`storybook` for the shipped model. The new run keeps the model's architecture. "
+            "`storybook` for the shipped model. The new run keeps the model's architecture and tokenizer. "
             "A run also passes on its node's dataset and options, and its training "
             "hyperparameters. A model file gets the hyperparameters of the preset that is closest to its model. "
             "--data and --preset replace these.",
@@ -111,8 +111,8 @@ def init(
     In a run, several volunteers train one model together. Each volunteer starts a training process,
     called a node.
 
-    This command sets the model's architecture, training hyperparameters and initial weights, none of which can be
-    changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
+    This command sets the model's architecture, tokenizer, training hyperparameters and initial weights, none of which
+    can be changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
     You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
     path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
@@ -161,7 +161,9 @@ def init(
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
     run = RunFolder(folder)
     with show_progress() as progress, usage_errors():
-        inherited = create_requested_run(run, request, progress=progress, on_dataset=_print_dataset)
+        inherited = create_requested_run(
+            run, request, progress=progress, on_dataset=_print_dataset, on_tokenizer=_print_tokenizer
+        )
     if inherited is not None:
         _print_inheritance(run, request, inherited)
     _print_summary(run, request)
@@ -171,8 +173,16 @@ def _print_dataset(corpus: Corpus) -> None:
     print(escape_lines(str(describe_dataset(corpus))))
 
 
+def _print_tokenizer(fit: TokenizerFit) -> None:
+    print(f"the tokenizer has {fit.num_tokens:,} tokens, and reads {fit.bytes_per_token:.2f} bytes per token")
+    if fit.warning is not None:
+        print(fit.warning)
+
+
 def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:
     """Say which options and hyperparameters the new run has taken over because of `--from`."""
+    tokenizer = read_model_config(run.read_genesis()).tokenizer
+    print(f"the run keeps the model's tokenizer of {len(tokenizer):,} tokens")
     if "data" in inherited.options:
         print(escape_name(f"the node will train on {inherited.options['data']}"))
     others = [option for option in inherited.options if option not in ("data", "column", "keep-gb")]

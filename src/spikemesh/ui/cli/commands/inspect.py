@@ -54,7 +54,8 @@ def inspect(
     _print_report(report)
     if model is not None:
         size = format_model_size(model["num_weights"], model["num_parameters"])
-        print(f"A spikemesh model with {size}. Weight format: {model['weight_format']}.")
+        tokenizer = f"a tokenizer of {model['tokenizer_size']:,} tokens"
+        print(f"A spikemesh model with {size} and {tokenizer}. Weight format: {model['weight_format']}.")
 
 
 def _describe_model(path: Path) -> dict[str, Any] | None:
@@ -72,6 +73,8 @@ def _describe_model(path: Path) -> dict[str, Any] | None:
     return {
         "num_weights": weights.config.layout.num_weights,
         "num_parameters": weights.config.layout.num_parameters,
+        "vocab_size": weights.config.vocab_size,
+        "tokenizer_size": len(weights.config.tokenizer),
         "weight_format": weights.weight_format,
     }
 

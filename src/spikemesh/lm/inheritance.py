@@ -1,0 +1,128 @@
+"""Read what a new run takes over from a trained spiking model, for `spikemesh init --from`.
+
+A model file passes on its weights and its config, which includes the tokenizer. An earlier run also passes on its
+training config, its dataset and its node's options.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.errors import DataError, join_sentences
+from spikemesh.lm.data import Corpus
+from spikemesh.lm.data.corpus import DEFAULT_COLUMN
+from spikemesh.lm.evaluator import make_eval_options
+from spikemesh.lm.loading import read_model, read_model_config
+from spikemesh.lm.model import ModelConfig, ModelWeights
+from spikemesh.lm.presets import build_preset, find_closest_preset, flatten_sections, load_preset
+from spikemesh.lm.train import TrainConfig
+from spikemesh.run.config.node_config import decode_path, make_dataset_options
+from spikemesh.run.create import read_inherited_options
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.restore.points import get_run_folder
+from spikemesh.utils.progress import Progress
+
+
+@dataclass(frozen=True)
+class PretrainedModel:
+    """The trained weights that a new run starts from, and the configs that the new run will use."""
+
+    weights: ModelWeights
+    train_config: TrainConfig
+    outer_config: OuterConfig
+    preset: str | Path | None
+    """The preset that supplied the training config. None if it comes from the earlier run."""
+
+    @classmethod
+    def read(
+        cls, source: Path, preset: str | Path | None = None, overrides: Mapping[str, object] = {}
+    ) -> PretrainedModel:
+        """Read a trained model and resolve the configs for continuing its training.
+
+        Args:
+            source: A run's folder, one of its restore points, or a model file.
+            preset: The preset that supplies the training config. If None, the new run takes the training config of the
+                run in `source`, or that of the closest built-in preset if `source` is a model file.
+            overrides: Config values to replace. They must not change what the model computes.
+
+        Raises:
+            ValueError: If the overrides do not fit the weights.
+            TicketError: If `source` has no model.
+            InvalidData: If the file does not contain a spikemesh model.
+        """
+        # Computing a run's weights is slow, so they are read only after the preset and the overrides are checked.
+        folder = RunFolder(get_run_folder(source))
+        file_weights = None if folder.has_genesis else read_model(source)
+        config = read_model_config(folder.read_genesis()) if file_weights is None else file_weights.config
+        if overrides.get("model.merges", config.merges) != config.merges:
+            raise ValueError(
+                f"the weights of {source} belong to its tokenizer of {len(config.tokenizer):,} tokens, so model.merges "
+                "cannot be changed. To use another tokenizer, start from new weights"
+            )
+        source_values = flatten_sections({"model": config.to_dict()})
+        if preset is None and folder.has_genesis:
+            genesis = folder.read_genesis()
+            source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
+        else:
+            preset = preset or find_closest_preset(config)
+            configs = load_preset(preset)
+            source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
+        new_config, train_config, outer_config = build_preset({**source_values, **overrides})
+        if _get_function_key(new_config) != _get_function_key(config):
+            new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
+            old = {name: source_values[name] for name in new}
+            raise ValueError(
+                f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
+            )
+        weights = file_weights or read_model(source)
+        return cls(ModelWeights(new_config, weights.tensors), train_config, outer_config, preset)
+
+
+def inherit_options(
+    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress
+) -> tuple[dict[str, object], Corpus | None]:
+    """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
+
+    A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
+    arguments replace saved options. A new dataset does not inherit the old one's column and shard.
+
+    Raises:
+        DataError: If the dataset cannot be used.
+    """
+    saved = read_inherited_options(source)
+    dropped = () if data is None else ("data", "column", "data-shard")
+    options = {name: value for name, value in saved.items() if name not in dropped}
+    if column is not None:
+        options["column"] = column
+    column = str(options.get("column", DEFAULT_COLUMN))
+    options |= {**make_eval_options(eval_data, column), **make_dataset_options(data, column)}
+    if "data" not in options:
+        return options, None
+    try:
+        return options, Corpus.load(decode_path(str(options["data"])), column=column, progress=progress)
+    except DataError as error:
+        if data is not None:
+            raise
+        raise DataError(
+            f"{error.problem}\nThat is the dataset of {source}.",
+            hint=join_sentences(error.hint, "Restore it, or pass another (--data)."),
+        ) from error
+
+
+def inherit_dataset(source: Path) -> str:
+    """Return the dataset that the run in `source` names for all workers. A model file names none."""
+    folder = RunFolder(get_run_folder(source))
+    return folder.read_genesis().dataset if folder.has_genesis else ""
+
+
+def _format_values(values: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}={json.dumps(value)}" for name, value in values.items())
+
+
+def _get_function_key(config: ModelConfig) -> tuple[object, ...]:
+    """Return the parts of a config that determine what a model computes from its weights."""
+    return config.shuffle_seed, config.layout.tensor_specs(), config.architecture
