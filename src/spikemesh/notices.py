@@ -102,6 +102,8 @@ class Code(StrEnum):
     DATASET_LOADED = auto()
     DEVICE_CHOSEN = auto()
     TRAINING_STARTED = auto()
+    TOKENS_MEASURED = auto()
+    TOKENIZER_UNSUITED = auto()
     PROGRESS_UPDATE = auto()
     RAN_OUT_OF_MEMORY = auto()
     JOINED_WITH_OTHER_DATA = auto()

@@ -22,7 +22,7 @@ from spikemesh.run.folder import DatasetFingerprint
 from spikemesh.utils.units import format_bytes
 
 if TYPE_CHECKING:
-    from spikemesh.lm.data import Corpus
+    from spikemesh.lm.data import Corpus, TokenizedText
     from spikemesh.lm.data.documents import Source
 
 MAX_SAMPLED_DOCUMENTS = 256
@@ -33,6 +33,11 @@ PREFIX_BYTES = 4096
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
 """The most names, and the most reasons for skipping, that a message lists."""
+
+MIN_BYTES_PER_TOKEN = 1.3
+"""Warn below this. Text in the language of a tokenizer has more than 2 bytes per token, and another script has 1."""
+MIN_JUDGED_MERGES = 200
+"""A tokenizer with fewer merges has short tokens on any text, so these say nothing about a worker's text."""
 
 STANDARD_LIBRARY = "python-stdlib"
 """The dataset's name in a run that was created without one, and so trains on Python's standard library."""
@@ -112,6 +117,20 @@ def describe_shard(config: NodeConfig, num_bytes: int, corpus: Corpus, previous:
         num_dataset_bytes=num_dataset_bytes,
         num_new_bytes=num_new_bytes,
         changed_documents=changed_documents,
+    )
+
+
+def describe_tokens(text: TokenizedText) -> Notice:
+    """Return the event that gives the bytes per token of a worker's text. It warns if the tokenizer does not fit."""
+    bytes_per_token = text.bytes_per_token
+    summary = f"this text has {bytes_per_token:.2f} bytes per token"
+    if bytes_per_token >= MIN_BYTES_PER_TOKEN or len(text.tokenizer.merges) < MIN_JUDGED_MERGES:
+        return Notice.info(Code.TOKENS_MEASURED, summary, bytes_per_token=bytes_per_token)
+    return Notice.warning(
+        Code.TOKENIZER_UNSUITED,
+        f"{summary}, because the run's tokenizer was learned on a different kind of text. Each step will read little",
+        hint="Train on text like the run's (--data), or create a new run for this text with `spikemesh init`.",
+        bytes_per_token=bytes_per_token,
     )
 
 

@@ -26,7 +26,14 @@ from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import DataError, join_sentences, require_extras
-from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_dataset, describe_shard, is_same_dataset, make_fingerprint
+from spikemesh.lm.dataset import (
+    STANDARD_LIBRARY,
+    describe_dataset,
+    describe_shard,
+    describe_tokens,
+    is_same_dataset,
+    make_fingerprint,
+)
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
@@ -259,6 +266,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     import torch
 
     from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.lm.data import TokenizedText
     from spikemesh.lm.train import TrainConfig, Trainer
     from spikemesh.lm.train.data_parallel import send_setup
 
@@ -276,6 +284,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup) -> Trainer:
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
+    events.emit(describe_tokens(TokenizedText(text, model_config.tokenizer)))
     # In a public run, a sealer needs memory to test the updates of uninvited workers (guests). `plan_device` could not
     # know the node's role yet, so choose again.
     if genesis.is_public and session.node.role == "sealer":

@@ -136,26 +136,81 @@ Case conv_backward(const Kernels& kernels) {
             kTokens, [=] { print("grad_x", c->grad_x), print("grad_weight", c->grad_weight); }};
 }
 
+// ---- copy head ------------------------------------------------------------------------------------------------------
+
+constexpr int kVocabSize = 1024;
+
+// One sequence, whose window is full. Its tokens are drawn from 200 different ones.
+struct Votes {
+    static constexpr int kMaxMatch = 8;
+    static constexpr int kWindow = 1024;
+    Array<float> weight = Array<float>(kMaxMatch + 1, 1.5f);
+    Array<float> decay = Array<float>(kWindow, 0.5f);
+    Array<uint16_t> tokens = Array<uint16_t>(kWindow + kSteps);
+    Array<float> logits = Random(14).normals(kSteps * kVocabSize, 2.0f);
+    Array<float> grad_output = Random(15).normals(kSteps * kVocabSize, 1.0f);
+    Array<float> output = Array<float>(logits.size());
+    Array<double> grad_weight = Array<double>(weight.size());
+    Array<float> grad_decay = Array<float>(kWindow);
+
+    Array<uint8_t> match_lengths = Array<uint8_t>(kWindow);
+    Array<float> by_token = Array<float>(kVocabSize);
+    Array<uint16_t> voted = Array<uint16_t>(kWindow);
+    Array<float> lists = Array<float>(3 * kWindow);
+
+    CopyHead head{kMaxMatch, kWindow, kVocabSize, weight.data(), decay.data(), 0.8f, 0.7f};
+    TokenHistory history{tokens.data(), kWindow + kSteps, kSteps, kVocabSize};
+    CopyHeadGradients gradients{grad_weight.data(), grad_decay.data(), 0, 0};
+    CopyHeadScratch scratch{match_lengths.data(), by_token.data(),    voted.data(), &lists[0],
+                            &lists[kWindow],      &lists[2 * kWindow]};
+
+    Votes() {
+        Random random(16);
+        for (uint16_t& token : tokens) token = static_cast<uint16_t>(kEndOfText + 1 + random.next_below(200));
+    }
+};
+
+Case copy_head_forward(const Kernels& kernels) {
+    auto v = std::make_shared<Votes>();
+    return {[=] { kernels.copy_head_forward(v->head, v->history, v->logits.data(), v->output.data(), v->scratch); },
+            kSteps, [=] { print("output", v->output); }};
+}
+
+Case copy_head_backward(const Kernels& kernels) {
+    auto v = std::make_shared<Votes>();
+    return {[=] {
+                kernels.copy_head_backward(v->head, v->history, v->logits.data(), v->grad_output.data(),
+                                           v->output.data(), v->gradients, v->scratch);
+            },
+            kSteps,
+            [=] {
+                print("grad_logits", v->output);
+                print("grad_weight", v->grad_weight);
+                print("grad_decay", v->grad_decay);
+            }};
+}
+
 // ---- the C runtime --------------------------------------------------------------------------------------------------
 
 enum Format : uint32_t { kFloat, kInt8, kInt4 };
 
-// A model file (docs/design/model-file.md) with one gated block, graded events, all tables, one fast-weight head and
-// the copy head. Its tensors overlap, which keeps it small.
+// A model file (docs/design/model-file.md) with one gated block, graded events, one fast-weight head, the copy head
+// and one merge. Its tensors overlap, which keeps it small.
 class ModelFile {
 public:
     // The tensors overlap, but the runtime requires room for all of them.
-    explicit ModelFile(Format format) : format_(format), data_(kWeights + 4 * kWidth * 256) {
+    explicit ModelFile(Format format) : format_(format), data_(kWeights + kWidth * kVocabSize) {
         std::fill(&data_[kScales], &data_[kLeaks], 0.02f);
         std::fill(&data_[kLeaks], &data_[kThresholds], -1.7f);
         std::fill(&data_[kThresholds], &data_[kWeights], 0.6f);
         // The integer formats read these bytes too.
-        const Array<float> weights = Random(21).normals(kWidth * 256, 0.25f);
+        const Array<float> weights = Random(21).normals(kWidth * kVocabSize, 0.25f);
         std::copy(weights.begin(), weights.end(), &data_[kWeights]);
 
-        index_ = {0x6B697073, 1, format, kWidth, kHidden, 1, 4, 8, 127, 1, 1, 3, 1, 64, kWidth / 2, 1, 1, 3};
-        for (int table = 0; table < 5; ++table) add_weights();
-        add_tensor(kWeights);  // the convolution
+        index_ = {0x6B697073, 2, format, kVocabSize, kWidth, kWidth, kHidden, 1, 4, 8, 127, 1, 1, 1, 3};
+        index_.insert(index_.end(), {1, 'a' << 16 | 'b', 0});  // the tokenizer
+        add_weights();                                         // the embedding
+        add_tensor(kWeights);                                  // the convolution
         add_neurons(kWidth);
         add_weights();  // w_in
         add_weights();  // w_memory
@@ -203,12 +258,11 @@ Case run_model(const Kernels& kernels, Format format) {
                                           kernels.runtime->close);
     if (!model) throw std::runtime_error(error);
     const auto logits = std::make_shared<const float*>();
-    const std::string text = "ab ab\nab";
+    const std::vector<int> tokens = {kEndOfText, 257, ' ', 257, '\n', 'a', 257, ' '};
     return {[=, file = file] {
-                for (const char byte : text)
-                    *logits = kernels.runtime->step(model.get(), static_cast<uint8_t>(byte), false);
+                for (const int token : tokens) *logits = kernels.runtime->step(model.get(), token, false);
             },
-            static_cast<int64_t>(text.size()), [=] { print("logits", *logits, 256); }};
+            static_cast<int64_t>(tokens.size()), [=] { print("logits", *logits, kVocabSize); }};
 }
 
 }  // namespace
@@ -224,6 +278,8 @@ void add_spiking(Cases& cases) {
     cases["fast_weights_backward"] = fast_weights_backward;
     cases["conv_forward"] = conv_forward;
     cases["conv_backward"] = conv_backward;
+    cases["copy_head_forward"] = copy_head_forward;
+    cases["copy_head_backward"] = copy_head_backward;
     cases["runtime_float"] = [](const Kernels& kernels) { return run_model(kernels, kFloat); };
     cases["runtime_int8"] = [](const Kernels& kernels) { return run_model(kernels, kInt8); };
     cases["runtime_int4"] = [](const Kernels& kernels) { return run_model(kernels, kInt4); };

@@ -1,4 +1,4 @@
-"""Tests for loading datasets, the held-out split, data shards and batch sampling."""
+"""Tests for loading datasets, the held-out split and data shards."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError, StoreError
-from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
+from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.data.corpus import MAX_UNSPLIT_BYTES
 from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import ConcatenatedText, FileSlice
+from tests.support.tokenizer import TOKENIZER
 
 
 def make_documents(num: int) -> list[Document]:
@@ -72,26 +73,6 @@ def test_uneven_documents_give_equal_shards() -> None:
     assert {len(corpus.get_shard(index, 4)) for index in range(4)} <= {len(corpus.train_text) // 4 + n for n in (0, 1)}
 
 
-def test_batch_depends_only_on_seed_and_step() -> None:
-    text = np.frombuffer(bytes(range(256)) * 4, np.uint8)
-    rows = sample_batch(text, seed=3, step=5, batch_size=6, seq_len=10)
-    assert rows.shape == (6, 11) and rows.dtype == np.int64
-    assert np.array_equal(rows, sample_batch(text, seed=3, step=5, batch_size=6, seq_len=10))
-    assert not np.array_equal(rows, sample_batch(text, seed=3, step=6, batch_size=6, seq_len=10))
-    assert not np.array_equal(rows, sample_batch(text, seed=4, step=5, batch_size=6, seq_len=10))
-    assert (np.diff(rows, axis=1) % 256 == 1).all(), "a sequence is consecutive bytes"
-    with pytest.raises(DataError, match="got 8"):
-        sample_batch(text[:8], seed=0, step=0, batch_size=1, seq_len=10)
-
-
-def test_eval_sequences_are_fixed_and_bounded() -> None:
-    text = np.frombuffer(bytes(range(256)) * 40, np.uint8)
-    sequences = take_eval_sequences(text, num_bytes=5000, seq_len=100)
-    assert sequences.shape == (50, 101)
-    assert sequences[-1, -1] == text[-1]
-    assert take_eval_sequences(text[:30], num_bytes=5000, seq_len=100).shape == (1, 30)
-
-
 def test_load_files_and_folders(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("one text " * 30)
     (tmp_path / "deep").mkdir()
@@ -115,7 +96,7 @@ def test_load_files_and_folders(tmp_path: Path) -> None:
         ("no.txt", None, "does not exist"),
         ("x.pdf", b"%PDF", "binary data, not text; convert"),
         ("x.txt", b"", "cannot use .*: empty"),
-        ("x.txt", b"abc", "longer text|at least"),
+        ("x.txt", b"a", "longer text"),
         ("x.jsonl", b'{"text": "ok"}\n{oops\n', "line 2"),
         ("x.jsonl", b'{"words": 1}\n', "no text in the column 'text'"),
         ("x.jsonl", b"[1]\n", "must be an object"),
@@ -127,7 +108,7 @@ def test_bad_input_gives_clear_error(tmp_path: Path, name: str, content: bytes |
     if content is not None:
         path.write_bytes(content)
     with pytest.raises(DataError, match=message):
-        take_eval_sequences(Corpus.load(path).held_out_text, num_bytes=100, seq_len=10)
+        Corpus.load(path)
 
 
 def test_null_rows_are_skipped(tmp_path: Path) -> None:
@@ -328,10 +309,6 @@ def test_lazy_text_matches_in_memory_text(tmp_path: Path) -> None:
     for part in (slice(0, 7), slice(5, 5010), slice(5007, 5008), slice(len(TEXT) - 3, None), slice(9, 9)):
         assert np.array_equal(np.asarray(lazy_text[part]), array[part])
         assert np.array_equal(np.asarray(lazy_text[3:][part]), array[3:][part])
-    for step in range(20):
-        batches = [sample_batch(text, seed=1, step=step, batch_size=8, seq_len=900) for text in (lazy_text, array)]
-        assert np.array_equal(*batches)
-    assert np.array_equal(*(take_eval_sequences(text, num_bytes=9000, seq_len=100) for text in (lazy_text, array)))
     path.write_bytes(TEXT[:6000])
     with pytest.raises(DataError, match="truncated after the dataset was scanned"):
         bytes(sources[-1])
@@ -349,8 +326,8 @@ def test_huge_dataset_uses_little_memory(tmp_path: Path) -> None:
     try:
         corpus = Corpus.load(tmp_path)
         shard = corpus.get_shard(1, 4)
-        sample_batch(shard, seed=0, step=0, batch_size=16, seq_len=128)
-        take_eval_sequences(corpus.held_out_text, num_bytes=200_000, seq_len=1024)
+        sample_batch(TokenizedText(shard, TOKENIZER), seed=0, step=0, batch_size=16, seq_len=128)
+        take_eval_sequences(TokenizedText(corpus.held_out_text, TOKENIZER), num_sequences=200, seq_len=1024)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

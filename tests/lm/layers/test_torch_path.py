@@ -17,7 +17,9 @@ from spikemesh.lm.layers.functional import lif
 from spikemesh.lm.layers.norm import rms_norm
 
 BATCH = 2
-NEURONS = HEAD_INPUTS
+HEADS = 3
+NEURONS = HEADS * HEAD_INPUTS
+"""The copy head takes these as its vocabulary, which must have at least 257 tokens."""
 Layer = Callable[[Tensor], Tensor]
 
 
@@ -33,13 +35,12 @@ def run_conv(x: Tensor) -> Tensor:
 
 
 def run_fast_weights(x: Tensor) -> Tensor:
-    return fast_weights(x, initial_state(torch.zeros(1, device=x.device), BATCH, 1))[0]
+    return fast_weights(x, initial_state(torch.zeros(1, device=x.device), BATCH, HEADS))[0]
 
 
 def run_copy_head(x: Tensor) -> Tensor:
     head = CopyHead(4).to(x.device)
-    torch.nn.init.ones_(head.gain)
-    logits: Tensor = head((x[:, :, 0] > 0).long(), len(x))
+    logits: Tensor = head(x, (x[:, :, 0] > 0).long())
     return logits
 
 
@@ -79,7 +80,7 @@ def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_
 
 @pytest.mark.parametrize(
     ("layer", "max_bytes_per_current"),
-    [(run_lif, 4), (rms_norm, 2), (run_fast_weights, 3), (run_copy_head, 0)],
+    [(run_lif, 4), (rms_norm, 2), (run_fast_weights, 3), (run_copy_head, 2)],
 )
 def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) -> None:
     x = make_meta_currents(100)

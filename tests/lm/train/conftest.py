@@ -15,7 +15,6 @@ from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.model.weights import Floats
-from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train import TrainConfig, Trainer
 from tests.lm.model.conftest import LIF_CONFIG
 
@@ -29,7 +28,7 @@ def text() -> Bytes:
 
 @pytest.fixture(scope="session")
 def config() -> ModelConfig:
-    return LIF_CONFIG.replace(num_layers=1, vocab_size=BYTE_VOCAB_SIZE, merges="", embedding_divisor=1)
+    return LIF_CONFIG.replace(num_layers=1)
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,7 @@ import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.data.corpus import INTERLEAVE_STEPS
+from spikemesh.lm.data.batches import INTERLEAVE_STEPS
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.layers import compiled
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
@@ -57,8 +57,7 @@ def test_gradient_and_carried_state_do_not_depend_on_the_plan(
     make_trainer: MakeTrainer, text: Bytes, micro_batch: int, checkpointing: bool
 ) -> None:
     model = make_trainer().model
-    resets = torch.zeros(5, 16, dtype=torch.bool)
-    resets[1, 0] = resets[3, 7] = True
+    resets = torch.tensor([False, True, False, True, False])
     with torch.no_grad():
         batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])
     results = []
@@ -86,7 +85,7 @@ def fail_in_backward(model: SpikingLM, should_fail: Callable[[], bool], error: E
         if should_fail():
             raise error
 
-    model.embedding.bytes.register_hook(hook)
+    model.embedding.weight.register_hook(hook)
 
 
 @pytest.mark.long
@@ -166,7 +165,7 @@ def test_loss_scale_grows_after_enough_good_steps(make_trainer: MakeTrainer, mon
 def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
     calls = itertools.count()
-    trainer.model.embedding.bytes.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
+    trainer.model.embedding.weight.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
     trainer.train(2, 0.5)
     before = get_weights(trainer)
     with pytest.raises(SpikemeshError, match="diverged"):

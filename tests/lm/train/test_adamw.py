@@ -18,7 +18,7 @@ from spikemesh.lm.train.memory import estimate_moment_bytes, select_quantized
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.lm.model.conftest import FULL_CONFIG
 
-CONFIG = FULL_CONFIG.replace(d_model=104, d_ff=88, num_layers=1, ngram_rows=512, ngram_dim=16)
+CONFIG = FULL_CONFIG.replace(d_model=104, d_ff=88, num_layers=1, embedding_divisor=1)
 
 
 class Learner:

@@ -9,21 +9,32 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.lm.data import Corpus, take_eval_sequences
+from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
 from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
+from tests.lm.model.conftest import FULL_CONFIG
 
 
-def test_loss_is_the_mean_over_all_bytes(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
-    model = make_trainer().model
-    sequences = take_eval_sequences(text, num_bytes=20 * 64, seq_len=64)
+def test_loss_is_the_total_over_all_tokens_divided_by_their_bytes(text: Bytes) -> None:
+    tokenizer = FULL_CONFIG.tokenizer
+    sequences = take_eval_sequences(TokenizedText(text, tokenizer), num_sequences=20, seq_len=64)
     assert len(sequences) == 20, "the test needs two batches, the second one partial"
+    model = initialize(FULL_CONFIG, sequences, seed=0)
     with torch.no_grad():
         logits, _ = model(torch.from_numpy(sequences[:, :-1]))
-    log_p = torch.log_softmax(logits, 2).gather(2, torch.from_numpy(sequences[:, 1:]).unsqueeze(2))
-    assert evaluate_loss(model, sequences) == pytest.approx(-float(log_p.mean()), rel=1e-5)
-    assert abs(evaluate_loss(model, sequences) - math.log(256)) < 0.3
+    targets = sequences[:, 1:]
+    log_p = torch.log_softmax(logits, 2).gather(2, torch.from_numpy(targets).unsqueeze(2))
+    num_bytes = len(tokenizer.decode(targets.flatten()))
+    assert num_bytes > 1.2 * targets.size
+    assert evaluate_loss(model, sequences) == pytest.approx(-float(log_p.sum()) / num_bytes, rel=1e-5)
+
+
+def test_uniform_guess_costs_fewer_nats_per_byte_with_longer_tokens() -> None:
+    corpus = Corpus((), (Document("words.txt", b" the" * 4000),))
+    model = SpikingLM(FULL_CONFIG.replace(copy_length=0))  # Its matrices are zero.
+    assert held_out_loss(model, corpus) == pytest.approx(math.log(FULL_CONFIG.vocab_size) / 4, rel=0.01)
 
 
 def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], text: Bytes) -> None:

@@ -5,20 +5,23 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.train import AdamW, TrainConfig
 from tests.lm.train.reference import train_step
+from tests.support.tokenizer import make_tokenizer
 
-GOLDEN = (5.55517, 5.55599, 4.29572, 3.04117, 2.42778, 2.19775, 1.93773, 1.52997)
+GOLDEN = (4.74012, 4.89414, 3.80795, 2.54015, 2.19850, 2.09774, 1.69083, 1.74055)
 TOLERANCE = 1e-2
 """Other CPUs round differently, also during initialization, and a single changed event affects all later steps."""
 
 
 def test_golden_loss_curve() -> None:
-    text = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
+    code = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
     train_config = TrainConfig(num_rounds=2, inner_steps=10, batch_size=4, seq_len=32)
-    config = ModelConfig(d_model=32, d_ff=64, ngram_rows=64, ngram_dim=8)
+    tokenizer = make_tokenizer(["def", " f", "(x", "):", "\n    ", "return", " x", " +"])
+    config = ModelConfig(vocab_size=len(tokenizer), merges=tokenizer.to_base64(), d_model=32, d_ff=64)
+    text = TokenizedText(code, tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
     model = initialize(config, sample, seed=0)
     optimizer = AdamW(model, train_config)

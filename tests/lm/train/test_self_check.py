@@ -12,7 +12,7 @@ import torch
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import UpdateWithheld
-from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
@@ -106,7 +106,7 @@ def test_honest_training_is_never_withheld(
 def test_tiny_preset_is_not_withheld(text: Bytes) -> None:
     """A lone worker's first updates are the most harmful honest ones."""
     model, config, outer_config = load_preset("tiny")
-    sample = sample_batch(text, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    sample = sample_batch(TokenizedText(text, model.tokenizer), seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
     weights = ParameterVector(initialize(model, sample, seed=2))[:]
     trainer = Trainer(model, config, outer_config, weights, text, seed=7, held_out=text)
     assert all(train_round(trainer, number) for number in range(6))
@@ -137,7 +137,7 @@ def test_one_broken_row_is_withheld(make_trainer: MakeTrainer, value: float, rea
     trainer = make_trainer()
     trainer.train(3, 0.3)
     with torch.no_grad():
-        trainer.model.embedding.bytes[-1] = value
+        trainer.model.embedding.weight[-1] = value
     with pytest.raises(UpdateWithheld, match=reason):
         finish_round(trainer, 1)
 

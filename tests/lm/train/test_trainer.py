@@ -13,7 +13,7 @@ from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import InsufficientMemory, InvalidData
-from spikemesh.lm.data import take_eval_sequences
+from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.lm.train.adamw import HEAD_NAME
@@ -79,7 +79,7 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     assert len(delta.indices) == -(-len(base) // 4)
     tensors = trainer.model.config.layout.tensor_specs()
     lr_multipliers = np.repeat(
-        [2.0 if t.name == "embedding.bytes" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
+        [2.0 if t.name == "embedding.weight" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
     )
     scores = np.abs(local_update) / lr_multipliers
     assert scores[delta.indices].min() >= np.sort(scores)[-len(delta.indices)], "top-k is relative to the learning rate"
@@ -133,11 +133,13 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     assert {k: v.tobytes() for k, v in ours.items()} == {k: v.tobytes() for k, v in theirs.items()}
 
 
-def test_evaluate_measures_the_merged_weights_without_side_effects(make_trainer: MakeTrainer, text: Bytes) -> None:
+def test_evaluate_measures_the_merged_weights_without_side_effects(
+    make_trainer: MakeTrainer, text: Bytes, tokenized: TokenizedText
+) -> None:
     evaluating = make_trainer(held_out=text)
     other = make_trainer()
     merged = make_trainer()
-    sequences = take_eval_sequences(text, num_bytes=4 * 32, seq_len=32)
+    sequences = take_eval_sequences(tokenized, num_sequences=4, seq_len=32)
     assert other.learner.evaluate(other.learner.outer.merged) is None
     for _ in range(2):
         assert evaluating.learner.evaluate(evaluating.learner.outer.merged) == evaluate_loss(merged.model, sequences)

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data.documents import ConcatenatedText, Text, take_spaced_pieces
+from spikemesh.lm.data.documents import ConcatenatedText, Text, find_spaced_slices
 from spikemesh.lm.tokenizer.bpe import END_OF_TEXT, Tokenizer, Tokens
 
 NUM_PROBES = 64
@@ -44,6 +44,7 @@ class TokenizedText:
     The first document follows the last one again, so a sequence may start anywhere and have any length.
 
     Attributes:
+        tokenizer: Encodes the text.
         num_bytes: The size of the text.
     """
 
@@ -54,10 +55,21 @@ class TokenizedText:
 
     @cached_property
     def bytes_per_token(self) -> float:
-        """The mean size of a token in a fixed sample of the text."""
-        self._require_text()
-        pieces = take_spaced_pieces(self._text, num_pieces=NUM_PROBES, piece_bytes=PROBE_BYTES)
-        return sum(map(len, pieces)) / sum(len(self.tokenizer.encode(piece)) for piece in pieces)
+        """The mean size of a token in a fixed sample of the text, counting the end-of-text tokens between documents.
+
+        Raises:
+            DataError: If the text is empty. Everything that reads the text needs this value, and so raises too.
+        """
+        if self.num_bytes == 0:
+            raise DataError("there is no text to train or evaluate on.", hint="Use a larger dataset.")
+        num_bytes = 0
+        num_tokens = 0
+        for part in find_spaced_slices(self.num_bytes, NUM_PROBES, PROBE_BYTES):
+            probe = self._text[part]
+            num_bytes += len(probe)
+            num_tokens += sum(len(self.tokenizer.encode(bytes(document))) for document in probe.documents)
+            num_tokens += len(probe.documents) - 1
+        return num_bytes / num_tokens
 
     def estimate_bytes(self, num_tokens: int) -> int:
         """Return the size that `num_tokens` tokens usually have, but at most that of the text."""
@@ -86,10 +98,6 @@ class TokenizedText:
                 rest = memoryview(document)[offset:] if isinstance(document, bytes) else document[offset:]
                 yield from self.tokenizer.iter_encode(rest, block_bytes)
             start = 0
-
-    def _require_text(self) -> None:
-        if self.num_bytes < 2:
-            raise DataError(f"expected a text of at least 2 bytes, got {self.num_bytes}.", hint="Use a larger dataset.")
 
 
 def sample_batch(text: TokenizedText, *, seed: int, step: int, batch_size: int, seq_len: int) -> Tokens:

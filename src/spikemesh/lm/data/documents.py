@@ -80,20 +80,20 @@ Source: TypeAlias = bytes | FileSlice
 
 
 class ConcatenatedText:
-    """The lazy concatenation of several documents.
+    """The lazy concatenation of several documents. Empty documents are dropped.
 
     It can be sliced like a byte array without reading any data. `bytes()` and `np.asarray()` load it into memory.
     """
 
     def __init__(self, sources: Sequence[Source]) -> None:
-        self._sources = sources
-        self._boundaries = np.cumsum([0, *map(len, sources)])
+        self.documents = [source for source in sources if len(source)]
+        self._boundaries = np.cumsum([0, *map(len, self.documents)])
 
     def iter_documents(self, start: int) -> Iterator[tuple[Source, int]]:
         """Yield the documents from the byte offset `start` on, each with the offset within it at which to begin."""
         first = int(np.searchsorted(self._boundaries, start, side="right")) - 1
-        for index in range(first, len(self._sources)):
-            yield self._sources[index], max(0, start - int(self._boundaries[index]))
+        for index in range(first, len(self.documents)):
+            yield self.documents[index], max(0, start - int(self._boundaries[index]))
 
     def __len__(self) -> int:
         return int(self._boundaries[-1])
@@ -102,14 +102,14 @@ class ConcatenatedText:
         start, stop, _ = part.indices(len(self))
         index = int(np.searchsorted(self._boundaries, start, side="right")) - 1
         sources: list[Source] = []
-        while index < len(self._sources) and self._boundaries[index] < stop:
+        while index < len(self.documents) and self._boundaries[index] < stop:
             begin = int(self._boundaries[index])
-            sources.append(self._sources[index][max(0, start - begin) : stop - begin])
+            sources.append(self.documents[index][max(0, start - begin) : stop - begin])
             index += 1
         return ConcatenatedText(sources)
 
     def __bytes__(self) -> bytes:
-        return b"".join(map(bytes, self._sources))
+        return b"".join(map(bytes, self.documents))
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> npt.NDArray[Any]:
         return np.frombuffer(bytes(self), np.uint8).astype(dtype or np.uint8, copy=False)
@@ -127,6 +127,11 @@ def concatenate(sources: Sequence[Source]) -> ConcatenatedText:
 
 def take_spaced_pieces(text: Text, *, num_pieces: int, piece_bytes: int) -> list[bytes]:
     """Return evenly spaced pieces of `text` that do not overlap. A short text gives fewer, or one shorter piece."""
-    num_pieces = max(1, min(num_pieces, len(text) // piece_bytes))
-    starts = np.linspace(0, max(0, len(text) - piece_bytes), num_pieces).astype(np.int64)
-    return [bytes(text[start : start + piece_bytes]) for start in starts.tolist()]
+    return [bytes(text[part]) for part in find_spaced_slices(len(text), num_pieces, piece_bytes)]
+
+
+def find_spaced_slices(num_bytes: int, num_pieces: int, piece_bytes: int) -> list[slice]:
+    """Return the positions of the pieces of `take_spaced_pieces` in a text of `num_bytes`."""
+    num_pieces = max(1, min(num_pieces, num_bytes // piece_bytes))
+    starts = np.linspace(0, max(0, num_bytes - piece_bytes), num_pieces).astype(np.int64)
+    return [slice(start, start + piece_bytes) for start in starts.tolist()]
