@@ -18,10 +18,11 @@ import pytest
 from packaging.requirements import Requirement
 
 from spikemesh.kernels import native
-from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.model import SpikingLM
 from spikemesh.ui.cli import SUBCOMMANDS
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
+from tests.lm.model.conftest import FULL_CONFIG
 from tests.test_architecture import LAYERS
 from tests.volunteers.join import create_fake_run
 
@@ -43,8 +44,8 @@ def test_every_imported_package_is_declared_exactly_once() -> None:
 
 
 def test_torch_with_the_wrong_integer_remainder_is_excluded() -> None:
-    (torch,) = map(Requirement, PROJECT["optional-dependencies"]["train"])
-    assert "2.7.1" not in torch.specifier
+    torch, *_ = map(Requirement, PROJECT["optional-dependencies"]["train"])
+    assert torch.name == "torch" and "2.7.1" not in torch.specifier
 
 
 @pytest.mark.long
@@ -137,7 +138,7 @@ for sys.argv[1:] in commands:
 @pytest.mark.long
 def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], tmp_path: Path) -> None:
     out = tmp_path / "out.safetensors"
-    model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path / "model")
+    model = SpikingLM(FULL_CONFIG).save_pretrained(tmp_path / "model")
     commands = [
         *([name, "--help"] for name in SUBCOMMANDS),
         ["merge", *inputs, "-o", out],
@@ -149,6 +150,7 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
         ["eval", model, "--data", __file__],
         ["generate", model, "--watch", "--length", "2", "--quantize", "int8"],
         ["export", model, "-o", tmp_path / "dense.safetensors", "--dense"],
+        ["merge", model, tmp_path / "dense.safetensors", "-o", tmp_path / "merged.safetensors"],
     ]
     visible = {
         name.partition(".")[0]
@@ -165,7 +167,9 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
 
 @pytest.mark.long
 def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path], tmp_path: Path) -> None:
-    assert all(run(bare / "python", "-c", f"import {package}").returncode for package in ("torch", "iroh"))
+    assert all(
+        run(bare / "python", "-c", f"import {package}").returncode for package in ("torch", "tokenizers", "iroh")
+    )
     merged = {}
     for name, command in {"bare": [bare / "spikemesh"], "whole": [sys.executable, "-m", "spikemesh"]}.items():
         out = tmp_path / f"{name}.safetensors"

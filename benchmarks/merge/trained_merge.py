@@ -28,7 +28,8 @@ import torch
 import spikemesh
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.data import Corpus, sample_batch, take_eval_sequences
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer, evaluate_loss
@@ -36,8 +37,8 @@ from spikemesh.lm.train import Trainer, evaluate_loss
 Floats = npt.NDArray[np.float32]
 
 NATS = "nats per byte"
-HELD_OUT_BYTES = 100_000
-EVAL_SEQ_LEN = 1024
+EVAL_SEQUENCES = 100
+EVAL_SEQ_LEN = 256
 RATE_SEQUENCES = 16
 NUM_STEPS = 480
 
@@ -60,13 +61,15 @@ EARLY = Scenario(name="early", fork_step=48, num_steps=192, lr_factor=1.0, progr
 
 
 class Workspace:
-    """The corpus, scratch folder and report that all measurements share."""
+    """The corpus, model config, scratch folder and report that all measurements share."""
 
     def __init__(self, folder: Path, report: Report) -> None:
         self.folder = folder
         self.report = report
         self.corpus = Corpus.load()
-        self._sequences = take_eval_sequences(self.corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=EVAL_SEQ_LEN)
+        self.config = add_tokenizer(load_preset("nano").model, self.corpus.get_shard(0, 3))
+        held_out = TokenizedText(self.corpus.held_out_text, self.config.tokenizer)
+        self._sequences = take_eval_sequences(held_out, num_sequences=EVAL_SEQUENCES, seq_len=EVAL_SEQ_LEN)
 
     def save(self, name: str, model: SpikingLM) -> Path:
         return model.save_pretrained(self.folder / f"{name}.safetensors")
@@ -81,9 +84,12 @@ class Workspace:
 
 def train_checkpoints(workspace: Workspace) -> dict[int, Path]:
     """Train one model, and save it at each step at which a scenario forks."""
-    preset = load_preset("nano", {"train.num_rounds": 1, "train.inner_steps": NUM_STEPS})
+    preset = load_preset("nano", {"train.num_rounds": 1, "train.inner_steps": NUM_STEPS})._replace(
+        model=workspace.config
+    )
     text = workspace.corpus.get_shard(0, 3)
-    sample = sample_batch(text, seed=0, step=1_000_000, batch_size=16, seq_len=preset.train.seq_len)
+    tokenized = TokenizedText(text, preset.model.tokenizer)
+    sample = sample_batch(tokenized, seed=0, step=1_000_000, batch_size=16, seq_len=preset.train.seq_len)
     model = initialize(preset.model, sample[:, :-1], seed=0)
     trainer = Trainer(*preset, ParameterVector(model)[:], text, seed=0)
     forks = {}
@@ -100,7 +106,7 @@ def train_parents(workspace: Workspace, fork: Path, scenario: Scenario) -> list[
         "train.inner_steps": round(scenario.num_steps / (1 - scenario.progress)),
         "train.learning_rate": scenario.lr_factor * load_preset("nano").train.learning_rate,
     }
-    preset = load_preset("nano", schedule)
+    preset = load_preset("nano", schedule)._replace(model=workspace.config)
     parents = []
     for shard in (1, 2):
         trainer = Trainer(*preset, load_weights(fork), workspace.corpus.get_shard(shard, 3), seed=shard)

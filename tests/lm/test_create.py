@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+import json
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,7 +31,10 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.swarm.store import Store
 from tests.run.moderated import add_update, make_noise
+from tests.support.tokenizer import OTHER_TOKENIZER, TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+WITH_MERGES = {"model.vocab_size": VOCAB_SIZE, "model.merges": TOKENIZER.to_base64()}
 
 
 def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
@@ -41,7 +46,7 @@ def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """A run whose merged weights are far from the initial ones, and its exported model."""
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
-    spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3})
+    spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3, **WITH_MERGES})
     genesis = folder.read_genesis()
     initial_weights = read_initial_weights(folder)
     add_update(folder, 1, make_noise(folder, 1.8, seed=1), weight=4096)
@@ -68,6 +73,66 @@ def test_init_without_torch_writes_nothing(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(MissingPackage, match="needs torch"):
         spikemesh.create(tmp_path / "new", preset="tiny")
     assert not (tmp_path / "new").exists()
+
+
+def test_only_learning_a_tokenizer_needs_the_library(
+    trained: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "tokenizers", None)
+    spikemesh.create(tmp_path / "bytes", preset="tiny", data=__file__)
+    spikemesh.create(tmp_path / "given", preset="tiny", data=__file__, overrides=WITH_MERGES)
+    spikemesh.create(tmp_path / "continued", init_from=trained.file, preset="nano", data=__file__)
+    assert read_model(tmp_path / "continued").config.tokenizer.merges == TOKENIZER.merges
+
+    monkeypatch.setattr("spikemesh.lm.create.Corpus.load", lambda *_, **__: pytest.fail("the dataset was scanned"))
+    with pytest.raises(MissingPackage, match="tokenizers"):
+        spikemesh.create(tmp_path / "new", preset="nano", data=__file__)
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize(("vocab_size", "is_filled"), [(300, True), (4096, False)])
+def test_init_learns_a_tokenizer_and_warns_if_it_is_small(
+    tmp_path: Path,
+    run: Run,  # noqa: F811
+    caplog: pytest.LogCaptureFixture,
+    vocab_size: int,
+    is_filled: bool,
+) -> None:
+    data = tmp_path / "text.txt"
+    data.write_bytes(Path(argparse.__file__).read_bytes()[:20_000])
+    spikemesh.create(tmp_path / "library", preset="tiny", data=data, overrides={"model.vocab_size": vocab_size})
+    config = read_model(tmp_path / "library").config
+    num_tokens = len(config.tokenizer)
+    advice = f"model.vocab_size={num_tokens}"
+    assert config.vocab_size == vocab_size and (num_tokens == vocab_size) == is_filled
+    assert len(config.tokenizer.encode(data.read_bytes())) < 16_000
+    assert (advice in caplog.text) != is_filled
+
+    options = ("--preset", "tiny", "--data", data, "--set", f"model.vocab_size={vocab_size}")
+    code, out, _ = run("init", tmp_path / "command", *options)
+    assert code == 0 and f"{num_tokens} tokens" in out and (advice in out) != is_filled
+    assert read_model(tmp_path / "command").config == config
+
+
+@pytest.mark.parametrize("merges", [OTHER_TOKENIZER.to_base64(), ""], ids=["other merges", "no merges"])
+def test_init_from_refuses_another_tokenizer(trained: Any, tmp_path: Path, merges: str) -> None:
+    with pytest.raises(ValueError, match="tokenizer") as caught:
+        spikemesh.create(tmp_path / "new", init_from=trained.file, overrides={"model.merges": merges})
+    assert len(str(caught.value)) < len(str(trained.file)) + 200 and not (tmp_path / "new").exists()
+
+
+def test_commands_show_the_size_of_the_tokenizer_and_not_its_merges(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+    merges = TOKENIZER.to_base64()
+    settings = ("--set", f"model.vocab_size={VOCAB_SIZE}", "--set", f"model.merges={merges}")
+    for command in (
+        ("init", "--show", "tiny", *settings),
+        ("init", tmp_path / "new", "--from", trained.file),
+        ("inspect", trained.file),
+    ):
+        code, out, _ = run(*command)
+        assert code == 0 and f"{len(TOKENIZER)} tokens" in out and merges[:20] not in out
+    _, out, _ = run("inspect", trained.file, "--json")
+    assert json.loads(out)["model"]["tokenizer_size"] == len(TOKENIZER) and merges[:20] not in out
 
 
 def test_dashboard_sample_of_a_deep_model_has_a_few_shaded_layers(tmp_path: Path) -> None:

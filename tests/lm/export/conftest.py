@@ -11,14 +11,18 @@ import torch
 
 import spikemesh
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from tests.lm.model.conftest import perturb
+from tests.support.tokenizer import TOKENIZER
 from tests.ui.cli.conftest import run, text
 
 __all__ = ["run", "text"]
 
 SOURCE = Path(argparse.__file__).read_bytes()
-TOKENS = torch.tensor([[*SOURCE[start : start + 64]] for start in range(5000, 85000, 10000)])
-"""Eight texts [8, 64]."""
+TOKENS = torch.tensor(
+    [[END_OF_TEXT, *TOKENIZER.encode(SOURCE[start:][:500])[:63]] for start in range(5000, 85000, 10000)]
+)
+"""Eight texts [8, 64]. Each starts with the end-of-text token."""
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -30,7 +34,7 @@ def private_module_cache(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 def make_model(config: ModelConfig) -> SpikingLM:
-    model = initialize(config, TOKENS.numpy(), seed=3)
+    model = initialize(config, TOKENS.numpy() % config.vocab_size, seed=3)
     return perturb(model).requires_grad_(False)
 
 

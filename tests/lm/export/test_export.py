@@ -70,11 +70,12 @@ def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None
 
 
 def test_lm_eval_matches_our_loss(text: Path, tmp_path: Path) -> None:
-    overrides = {"model.d_model": 64, "model.d_ff": 128, "model.fast_weight_heads": 1, "train.inner_steps": 24}
+    sizes = {"vocab_size": 400, "d_model": 64, "embedding_divisor": 2, "d_ff": 128, "fast_weight_heads": 1}
+    overrides = {f"model.{name}": size for name, size in sizes.items()} | {"train.inner_steps": 24}
     trained = train(create_tiny_run(tmp_path / "run", text, preset="nano", overrides=overrides))
     # In short documents, a wrong start token would change the loss by more than the tolerance.
     documents = [SOURCE[start : start + 12].decode() for start in range(3000, 90000, 600)]
-    documents = [*filter(str.strip, documents), SOURCE[:500].decode(), "\nŻółw <|bos|>\r\n"]
+    documents = [*filter(str.strip, documents), SOURCE[:500].decode(), "\nŻółw <|end of text|>\r\n"]
     (data := tmp_path / "test.jsonl").write_text("".join(json.dumps({"text": row}) + "\n" for row in documents))
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "my_text.yaml").write_text(get_example("yaml"))

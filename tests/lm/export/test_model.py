@@ -5,10 +5,10 @@ The models run in float64, so that rounding does not change an event.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -18,15 +18,19 @@ from transformers import AutoTokenizer, pipeline
 
 import spikemesh
 from spikemesh.lm.export import modeling_spikemesh
+from spikemesh.lm.inference import Runtime
 from spikemesh.lm.layers import connectivity
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.model.weights import ModelWeights
+from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME
 from tests.lm.export.conftest import SOURCE, TOKENS, export_model, load_model, make_model
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
+from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 pytestmark = pytest.mark.long
 
-PROMPTS = [row[: 3 + 2 * index] for index, row in enumerate(TOKENS[:4])]
+PROMPTS = [row[1 : 4 + 2 * index] for index, row in enumerate(TOKENS[:4])]
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +57,7 @@ def pad(tokenizer: Any, side: str = "left") -> Any:
     return tokenizer.pad({"input_ids": [row.tolist() for row in PROMPTS]}, padding_side=side, return_tensors="pt")
 
 
-@pytest.mark.parametrize("name", ["NORM_EPSILON", "COPY_WINDOW", "COPY_GAIN_SCALE", "MAX_MATCH_LOGIT", "MIN_LOG_PRIOR"])
+@pytest.mark.parametrize("name", ["NORM_EPSILON", "COPY_WINDOW", "MAX_COPY_EXPONENT"])
 def test_copied_constants(name: str) -> None:
     assert getattr(modeling_spikemesh, name) == getattr(connectivity, name)
 
@@ -61,8 +65,9 @@ def test_copied_constants(name: str) -> None:
 @pytest.mark.parametrize("name", VARIANTS)
 def test_logits_match(name: str, tmp_path: Path) -> None:
     ours = make_model(VARIANTS[name])
-    texts = TOKENS[:3]
-    tokens = torch.cat([texts, torch.tensor([*"Żółw's 1\n".encode()]).expand(3, -1), texts[:, :24]], 1)
+    texts = TOKENS[:3] % ours.config.vocab_size
+    # The copy head finds the first repetition, but not the second one, which is a new document.
+    tokens = torch.cat([texts[:, :40], texts[:, 1:24], texts[:, :24]], 1)
     model = load_model(export_model(ours, tmp_path))
     torch.testing.assert_close(model.double()(tokens).logits, ours.double()(tokens)[0])
 
@@ -77,11 +82,13 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
 
 
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
-    ours = make_model(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=0, word_embedding=False))
+    ours = make_model(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=0))
     ours.copy_head.decay_logit.fill_(12)
     ours.head.w_out.weight.zero_()  # Events no longer affect the logits.
     window = connectivity.COPY_WINDOW
-    tokens = torch.tensor([[*SOURCE[:period], *SOURCE[:100]][: window + 99] for period in (window, window + 1)])
+    tokens = torch.tensor(
+        [[END_OF_TEXT, *SOURCE[:period], *SOURCE[:100]][: window + 99] for period in (window, window + 1)]
+    )
     model = load_model(export_model(ours, tmp_path))
     output = model(tokens)
     torch.testing.assert_close(output.logits, ours(tokens)[0], atol=1e-3, rtol=0)
@@ -121,20 +128,35 @@ def test_training_is_refused(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("side", ["left", "right"])
-def test_generation_matches_ours(ours: SpikingLM, model: Any, tokenizer: Any, side: str) -> None:
-    torch.manual_seed(0)
+def test_generation_matches_the_c_runtime(ours: SpikingLM, model: Any, tokenizer: Any, side: str) -> None:
+    """The generated text repeats its prompt and then itself, so that the rule against loops applies."""
+    texts = [prompt.tolist() * 9 for prompt in PROMPTS]
+    inputs = pad(tokenizer, side)
+    width = inputs.input_ids.shape[1]
     output = model.generate(
-        **pad(tokenizer, side), max_new_tokens=16, top_k=3, output_logits=True, return_dict_in_generate=True
+        **inputs,
+        max_new_tokens=24,
+        prefix_allowed_tokens_fn=lambda row, tokens: [texts[row][len(tokens) - width]],
+        output_logits=True,
+        return_dict_in_generate=True,
     )
-    expected = []
-    for prompt, generated in zip(PROMPTS, output.sequences[:, -16:], strict=True):
-        logits, state = ours(prompt[None])
-        steps = [logits[0, -1]]
-        for count, token in enumerate(generated[:-1], 1):
-            logits, state = ours(token.view(1, 1), replace(state, num_generated=count))
-            steps.append(logits[0, -1])
-        expected.append(torch.stack(steps))
-    torch.testing.assert_close(torch.stack(output.logits, 1).float(), torch.stack(expected).float())
+    runtime = Runtime(ours.to_weights())
+    for prompt, text, logits in zip(PROMPTS, texts, torch.stack(output.logits, 1), strict=True):
+        steps = {}
+        for is_generated in (True, False):
+            session = runtime.new_session()
+            first = session.feed([END_OF_TEXT, *prompt.tolist()])
+            steps[is_generated] = np.array(
+                [first, *(session.step(token, generated=is_generated) for token in text[:23])]
+            )
+        np.testing.assert_allclose(logits, steps[True], atol=1e-3)
+        assert np.abs(steps[True] - steps[False]).max() > 0.5
+
+
+def test_generation_stops_at_the_end_of_text_and_avoids_unused_ids(model: Any) -> None:
+    biases = [[[token], 200.0] for token in range(len(TOKENIZER), VOCAB_SIZE)] + [[[END_OF_TEXT], 100.0]]
+    output = model.generate(TOKENS[:1, :5], max_new_tokens=9, sequence_bias=biases)
+    assert output[0, 5:].tolist() == [END_OF_TEXT]
 
 
 def test_generation_reads_each_token_once_with_a_state_of_fixed_size(model: Any) -> None:
@@ -162,22 +184,25 @@ def test_pipeline_with_batches_and_an_empty_prompt(folder: Path) -> None:
     results = generator(prompts, batch_size=2, **options)
     assert results == [generator(prompt, **options) for prompt in prompts]
     assert all(result[0]["generated_text"].startswith(prompt) for prompt, result in zip(prompts, results, strict=True))
-    assert "\n" + generator("", **options)[0]["generated_text"] == generator("\n", **options)[0]["generated_text"]
+    tokens = generator.model.generate(torch.tensor([[END_OF_TEXT]]), **options)[0].tolist()
+    assert generator("", **options)[0]["generated_text"] == TOKENIZER.decode(tokens).decode(errors="replace")
 
 
 @given(st.text())
-@example("<|bos|><|eos|><|pad|> Ċ\r\n\0 a . b 's \ufeff")
+@example(f"{END_OF_TEXT_NAME} the café is Ċ\r\n\0 a . b 's \ufeff")
 @example("".join(map(chr, [*range(0x800), *range(0x800, 0xD800, 0x800), *range(0xE000, 0x110000, 0x1000)])))
-def test_tokens_are_the_utf8_bytes(tokenizer: Any, string: str) -> None:
+def test_tokens_are_ours(tokenizer: Any, string: str) -> None:
     ids = tokenizer(string).input_ids
-    assert bytes(ids) == string.encode()
+    assert ids == TOKENIZER.encode(string).tolist()
     assert tokenizer.decode([tokenizer.bos_token_id, *ids, tokenizer.pad_token_id], skip_special_tokens=True) == string
 
 
-def test_start_token_is_a_newline(model: Any, tokenizer: Any) -> None:
-    assert len(tokenizer) == 256
-    start, newline = (model(F.pad(TOKENS[:, :4], (1, 0), value=first)).logits for first in (tokenizer.bos_token_id, 10))
-    assert torch.equal(start, newline)
+def test_text_starts_with_one_end_of_text_token_whether_or_not_it_is_passed(model: Any, tokenizer: Any) -> None:
+    assert tokenizer.bos_token_id == tokenizer.eos_token_id == tokenizer.pad_token_id == END_OF_TEXT
+    expected = model(TOKENS[:, :5]).logits[:, 1:]
+    for count in (0, 2):
+        tokens = F.pad(TOKENS[:, 1:5], (count, 0), value=END_OF_TEXT)
+        assert torch.equal(model(tokens).logits[:, count:], expected)
 
 
 def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
@@ -185,8 +210,9 @@ def test_save_pretrained_round_trip(tokenizer: Any, tmp_path: Path) -> None:
     saved = tmp_path / "saved"
     model.save_pretrained(saved)
     tokenizer.save_pretrained(saved)
-    assert {"modeling_spikemesh.py", "ngrams.py"} <= {path.name for path in saved.iterdir()}
+    assert (saved / "modeling_spikemesh.py").exists()
     assert torch.equal(load_model(saved)(TOKENS[:, :16]).logits, model(TOKENS[:, :16]).logits)
-    assert bytes(AutoTokenizer.from_pretrained(saved, trust_remote_code=True)("é\n<|bos|>").input_ids) == (
-        "é\n<|bos|>".encode()
+    text = f"é because\n{END_OF_TEXT_NAME}"
+    assert (
+        AutoTokenizer.from_pretrained(saved, trust_remote_code=True)(text).input_ids == TOKENIZER.encode(text).tolist()
     )

@@ -8,11 +8,13 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
+from rich.pretty import pretty_repr
 
 from spikemesh.errors import InvalidData
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import AdamW, TrainConfig
 from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
 from tests.lm.model.test_init import record_events
@@ -41,10 +43,8 @@ def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
         assert spikes.unique().tolist() == [0, 1], name
 
 
-@pytest.mark.parametrize("d_model", [48, 16])
-def test_pure_lif_network(d_model: int, tokens: npt.NDArray[np.int64], tmp_path: Path) -> None:
-    """Without tables, the residual stream may be narrower than `ngram_dim`."""
-    config = LIF_CONFIG.replace(d_model=d_model, num_layers=1)
+def test_pure_lif_network(tokens: npt.NDArray[np.int64], tmp_path: Path) -> None:
+    config = LIF_CONFIG.replace(num_layers=1)
     model = initialize(config, tokens, seed=3)
     modules = {name.rpartition(".")[0] or name for name, _ in model.named_parameters()}
     block = {f"blocks.0.{name}" for name in ("conv", "input", "w_in", "hidden", "w_out")}
@@ -57,13 +57,19 @@ def test_pure_lif_network(d_model: int, tokens: npt.NDArray[np.int64], tmp_path:
     np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
 
     text = b"def " + generate(Runtime(read_model_file(path)), b"def ", num_bytes=20, temperature=0)
-    logits, _ = model(torch.tensor([[*text[:-1]]]))
-    assert bytes(logits[0, 3:].argmax(1).tolist()) == text[4:]
+    logits, _ = model(torch.tensor([[END_OF_TEXT, *text[:-1]]]))
+    assert bytes(logits[0, 4:].argmax(1).tolist()) == text[4:]
 
 
 def test_config_round_trips() -> None:
     config = ModelConfig(d_model=96, density=1)
     assert ModelConfig.from_dict(config.to_dict()) == config
+
+
+def test_config_is_displayed_without_its_merges() -> None:
+    for text in (repr(FULL_CONFIG), str(FULL_CONFIG), pretty_repr(FULL_CONFIG)):
+        assert FULL_CONFIG.merges[:20] not in text
+        assert str(len(FULL_CONFIG.tokenizer)) in text and "d_model=48" in text
 
 
 @pytest.mark.parametrize(
@@ -77,9 +83,12 @@ def test_config_round_trips() -> None:
         {"density": float("nan")},
         {"density": "0.25"},
         {"colour": 1},
-        {"d_model": 1 << 14, "ngram_dim": 1 << 14, "ngram_rows": 1 << 24},
-        {"ngram_dim": 513},
-        {"ngram_order": 33},
+        {"vocab_size": 256},
+        {"vocab_size": 65_537},
+        {"vocab_size": 257, "merges": "YQBiAA=="},
+        {"vocab_size": 258, "merges": 7},
+        {"embedding_divisor": 0},
+        {"embedding_divisor": 3},
         {"max_event": 0},
         {"max_event": 128},
         {"gate": 1},

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from spikemesh.lm.layers import BlockSparseLinear, compiled, lif
 from spikemesh.lm.model import ModelConfig, ModelState, SpikingLM
-from spikemesh.lm.train.step import next_byte_loss
+from spikemesh.lm.train.step import next_token_loss
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def list_floats(state: ModelState) -> list[Tensor]:
 def compute_gradients(model: SpikingLM, sequences: Tensor, autocast: torch.dtype | None = None) -> dict[str, Tensor]:
     """Return the gradient of every parameter, and the loss under the key "loss"."""
     with torch.autocast("cpu", autocast, enabled=autocast is not None):
-        loss = next_byte_loss(model, sequences)
+        loss, _ = next_token_loss(model, sequences)
     parameters = dict(model.named_parameters())
     loss_scale = 1024  # Small gradients would underflow float16.
     gradients = torch.autograd.grad(loss_scale * loss, [*parameters.values()])

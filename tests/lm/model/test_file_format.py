@@ -25,12 +25,14 @@ from spikemesh.lm.model import (
 )
 from spikemesh.lm.model import weights as weights_module
 from spikemesh.lm.model.runtime_index import INDEX_NAME
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, view_weights, write_tensors
 from spikemesh.utils.files import capacity
 from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
 from tests.lm.model.conftest import FULL_CONFIG
+from tests.support.tokenizer import OTHER_TOKENIZER
 
-TOKENS = torch.tensor([[*b"def area(width, height):"]])
+TOKENS = torch.tensor([[END_OF_TEXT, *b"def area(width, height):"]])
 
 
 def make_weights(config: ModelConfig, seed: int = 0) -> ModelWeights:
@@ -110,6 +112,21 @@ def test_load_state_dict_rejects_other_synapses_and_reports_wrong_keys(config: M
     assert model.load_state_dict(state_dict, strict=False) == (["shuffle_seed", "head.w_out.weight"], ["extra"])
     with pytest.raises(RuntimeError, match=r"size mismatch for head\.w_out\.weight"):
         model.load_state_dict(model.state_dict() | {"head.w_out.weight": torch.zeros(3)})
+
+
+@pytest.mark.parametrize("merges", [OTHER_TOKENIZER.to_base64(), ""], ids=["other merges", "no merges"])
+def test_load_state_dict_rejects_another_tokenizer(merges: str, tmp_path: Path) -> None:
+    model = make_model(FULL_CONFIG)
+    foreign = SpikingLM.from_weights(make_weights(FULL_CONFIG.replace(merges=merges), seed=1))
+    for state_dict in (foreign.state_dict(), load_file(foreign.save_pretrained(tmp_path))):
+        with pytest.raises(RuntimeError, match="tokenizer"):
+            model.load_state_dict(state_dict, strict=False)
+    assert_same_weights(model, make_model(FULL_CONFIG))
+
+
+def test_state_dict_in_half_precision_keeps_its_tokenizer() -> None:
+    model = make_model(FULL_CONFIG)
+    model.load_state_dict({name: values.bfloat16() for name, values in model.state_dict().items()})
 
 
 def test_weights_outside_the_blocks_load_with_density_1(config: ModelConfig, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.layers import StdpWindow
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize, iter_initial_tensors
-from spikemesh.lm.train.step import next_byte_loss
+from spikemesh.lm.train.step import next_token_loss
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS
 from tests.support.stdp import stdp_drift
 
@@ -89,14 +89,14 @@ def test_first_predictions_are_close_to_uniform(model: SpikingLM, tokens: npt.ND
     assert float(logits.abs().max()) < 1.0
 
 
-@pytest.mark.parametrize("shape", [(1, 1), (4, 1), (4, 32)], ids=["one token", "no second token", "one repeated byte"])
+@pytest.mark.parametrize("shape", [(1, 1), (4, 1), (4, 32)], ids=["one token", "no second token", "one repeated token"])
 def test_degenerate_sample_gives_a_trainable_model(
     config: ModelConfig, tokens: npt.NDArray[np.int64], shape: tuple[int, int]
 ) -> None:
     model = initialize(config, np.full(shape, ord("a")), seed=3)
-    loss = next_byte_loss(model, torch.from_numpy(tokens[:4]))
+    loss, _ = next_token_loss(model, torch.from_numpy(tokens[:4]))
     loss.backward()
-    assert float(loss.detach()) < math.log(256) + 0.5
+    assert float(loss.detach()) < math.log(config.vocab_size) + 0.5
     for name, parameter in model.named_parameters():
         assert parameter.isfinite().all(), name
         assert parameter.grad.isfinite().all() and parameter.grad.any(), name

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.errors import InvalidData
 from spikemesh.lm.model import MODEL_KEY, ModelConfig, ModelWeights, SpikingLM, build_model_metadata
-from spikemesh.lm.model.metadata import parse_model_metadata
+from spikemesh.lm.model.metadata import MAX_CONFIG_BYTES, parse_model_metadata
 
 
 def model_from_file(tensors: dict[str, Any], metadata: dict[str, str]) -> SpikingLM:
@@ -46,7 +46,7 @@ def test_missing_or_invalid_metadata_is_rejected(model: SpikingLM, config: Model
         json.dumps(valid | {"density": float("nan")}),
         json.dumps(valid | {"d_model": 24}),
         json.dumps(valid | {"num_layers": 1}),
-        " " * (1 << 16) + json.dumps(valid),
+        " " * MAX_CONFIG_BYTES + json.dumps(valid),
     ]
     for text in texts:
         metadata = {"digest": "ab"} if text is None else {MODEL_KEY: text}

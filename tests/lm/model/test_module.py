@@ -15,7 +15,8 @@ from torch import Tensor
 from spikemesh.lm.layers import LIF, BlockSparseLinear
 from spikemesh.lm.layers.memory_format import is_feature_major
 from spikemesh.lm.model import SpikingLM, initialize
-from spikemesh.lm.train.step import next_byte_loss
+from spikemesh.lm.model.layout import EMBEDDING
+from spikemesh.lm.train.step import next_token_loss
 from tests.lm.model.conftest import VARIANTS, perturb
 from tests.support.dense_model import DenseModel
 
@@ -109,7 +110,7 @@ def test_matrices_multiply_only_events(model: SpikingLM, tokens: npt.NDArray[np.
     model(torch.from_numpy(tokens[:, 20:]), state)
 
     large = {name for name, values in model.named_parameters() if values.ndim > 1 and ".conv." not in name}
-    assert set(seen) == large - layout.table_names, "a matrix is not covered by this test"
+    assert set(seen) == large - {EMBEDDING}, "a matrix is not covered by this test"
     for name, values in seen.items():
         assert values <= allowed, name
         assert len(values) > min(max_event, 8), name
@@ -121,7 +122,7 @@ def test_activation_checkpointing_gives_equal_gradients(model: SpikingLM, tokens
     gradients = []
     for is_enabled in (False, True):
         model.activation_checkpointing = is_enabled
-        loss = next_byte_loss(model, torch.from_numpy(tokens[:4, :32]))
+        loss, _ = next_token_loss(model, torch.from_numpy(tokens[:4, :32]))
         gradients.append(torch.autograd.grad(loss, [*model.parameters()]))
     torch.testing.assert_close(*gradients, rtol=0, atol=0)
     assert calls == [False, True, True]

@@ -21,6 +21,7 @@ from tests.lm.model.conftest import FULL_CONFIG
 from tests.lm.model.test_file_format import make_weights, pack_file
 
 WEIGHTS = make_weights(FULL_CONFIG).quantize("int4")
+TOKENS = FULL_CONFIG.tokenizer.encode("return the name of the name")
 
 
 @pytest.fixture
@@ -32,8 +33,8 @@ def path(tmp_path: Path) -> Path:
 def assert_runs(path: Path, expected: ModelWeights, *, in_place: bool) -> None:
     weights = read_model_file(path)
     assert (find_runtime_file(weights) is not None) == in_place
-    logits = Runtime(weights).new_session().feed(b"def name(name")
-    assert np.array_equal(logits, Runtime(expected).new_session().feed(b"def name(name"))
+    logits = Runtime(weights).new_session().feed(TOKENS)
+    assert np.array_equal(logits, Runtime(expected).new_session().feed(TOKENS))
 
 
 def test_written_file_runs_in_place(path: Path) -> None:
@@ -85,8 +86,8 @@ def split_file(path: Path) -> tuple[Any, bytes]:
 def test_file_saved_by_another_library_runs(path: Path) -> None:
     data = path.read_bytes()
     save_file(read_tensor_file(data), path, read_metadata(data))
-    logits = Runtime(read_model_file(path)).new_session().feed(b"def ")
-    assert np.array_equal(logits, Runtime(WEIGHTS).new_session().feed(b"def "))
+    logits = Runtime(read_model_file(path)).new_session().feed(TOKENS)
+    assert np.array_equal(logits, Runtime(WEIGHTS).new_session().feed(TOKENS))
 
 
 @pytest.mark.parametrize("weight_format", get_args(WeightFormat))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import spikemesh
 from spikemesh import checkpoint
@@ -22,6 +24,7 @@ from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 from tests.lm.model.conftest import FULL_CONFIG
 from tests.lm.model.test_file_format import TOKENS, make_weights
 from tests.support.dense_model import DenseModel
+from tests.support.tokenizer import OTHER_TOKENIZER
 from tests.ui.cli.conftest import Run
 
 CONFIG = FULL_CONFIG.replace(num_layers=1)
@@ -72,8 +75,8 @@ def test_c_reads_a_merge_directly_whatever_the_indices_of_its_inputs() -> None:
         merged = merge(f"merged-{len(options)}", *inputs, **options)
         weights = read_model_file(merged)
         assert find_runtime_file(weights) is not None
-        expected = Runtime(SpikingLM.from_weights(weights).to_weights()).new_session().feed(b"def ")
-        assert np.array_equal(Session(CONFIG, merged.read_bytes()).feed(b"def "), expected)
+        expected = Runtime(SpikingLM.from_weights(weights).to_weights()).new_session().feed(TOKENS[0].tolist())
+        assert np.array_equal(Session(CONFIG, merged.read_bytes()).feed(TOKENS[0].tolist()), expected)
         assert not spikemesh.verify(merged, inputs, base=options.get("base")).differences
 
 
@@ -148,6 +151,38 @@ def test_input_is_not_overwritten(run: Run) -> None:
 def test_different_architectures_are_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(CheckpointError, match=r"0\.safetensors and 1\.safetensors have different architectures"):
         merge("merged", save(0), save(1, CONFIG.replace(**changes)))
+
+
+def make_forms(seed: int, config: ModelConfig) -> list[Any]:
+    """Return one model as a quantized file, a dense file, a state dict and a Hugging Face folder."""
+    path = save(seed, config, "int8")
+    spikemesh.export_hf(path, f"export-{seed}")
+    return [path, expand(path), SpikingLM.from_pretrained(path).state_dict(), Path(f"export-{seed}")]
+
+
+def test_different_tokenizers_are_rejected_in_every_form() -> None:
+    ours = make_forms(0, CONFIG)
+    others = make_forms(1, CONFIG.replace(merges=OTHER_TOKENIZER.to_base64()))
+    for first, second in product(ours, others):
+        with pytest.raises(CheckpointError, match="different tokenizers"):
+            spikemesh.merge([first, second], out="merged", integers="max")
+        with pytest.raises(CheckpointError, match="different tokenizers"):
+            spikemesh.merge([first], base=second, out="merged")
+    assert not Path("merged").exists()
+    wrapped = [{f"lm.{name}": values for name, values in forms[2].items()} for forms in (ours, others)]
+    with pytest.raises(CheckpointError, match="different tokenizers"):
+        spikemesh.merge(wrapped, out=None, integers="max")
+
+
+def test_merge_keeps_the_tokenizer_in_every_form() -> None:
+    pairs = list(zip(make_forms(0, CONFIG), make_forms(1, CONFIG), strict=True))
+    compact, dense, state_dict = (merge(f"merged-{number}", *pair) for number, pair in enumerate(pairs[:3]))
+    assert read_model_file(compact).config == read_model_file(dense).config == CONFIG
+    SpikingLM(CONFIG).load_state_dict(load_file(state_dict))
+    with pytest.raises(RuntimeError, match="tokenizer"):
+        SpikingLM(CONFIG.replace(merges="")).load_state_dict(load_file(state_dict))
+    spikemesh.merge(pairs[3], out="folder")
+    assert Path("folder/tokenizer.json").read_bytes() == Path("export-0/tokenizer.json").read_bytes()
 
 
 def test_different_blocks_are_reported() -> None:
