@@ -136,7 +136,8 @@ def test_activations_stay_feature_major(model: SpikingLM, tokens: npt.NDArray[np
         seen.extend(is_feature_major(values) for values in (*arguments, *outputs) if values.ndim == 3)
 
     for module in model.modules():
-        if isinstance(module, LIF | BlockSparseLinear):
+        # The logits are time-major, because the loss reads each token's logits together.
+        if isinstance(module, LIF | BlockSparseLinear) and module is not model.head.w_out:
             module.register_forward_hook(record)
     model(torch.from_numpy(tokens[:4, :20]))
     assert len(seen) >= 10 and all(seen)

@@ -26,8 +26,8 @@ from spikemesh.swarm.crdt import Genesis
 from tests.lm.model.conftest import FULL_CONFIG
 from tests.lm.model.test_file_format import make_weights
 from tests.lm.tokenizer.strategies import any_bytes, tokenizers
-from tests.swarm.codec.examples import GENESIS
 from tests.support.tokenizer import TOKENIZER
+from tests.swarm.codec.examples import GENESIS
 
 MAX_WORD_BYTES = 129
 
@@ -100,7 +100,7 @@ HOSTILE_MERGES = {
 
 def make_run(config: ModelConfig) -> Genesis:
     tensors = config.layout.tensor_specs()
-    return replace(GENESIS, architecture=ARCHITECTURE, model=config.to_dict(), tensors=tensors)
+    return replace(GENESIS, architecture=ARCHITECTURE, model=config.to_dict(), tensors=tensors, local_tensors=())
 
 
 def test_longest_token_is_accepted() -> None:

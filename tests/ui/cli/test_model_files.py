@@ -16,16 +16,16 @@ import torch
 
 from spikemesh import merge
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.data import take_eval_sequences
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.loading import load_model_file
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.hang import HANG_S
+from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__)
-CONFIG = ModelConfig(d_model=32, d_ff=64, ngram_rows=64, ngram_dim=8)
+CONFIG = ModelConfig(vocab_size=VOCAB_SIZE, merges=TOKENIZER.to_base64(), d_model=32, embedding_divisor=2, d_ff=64)
 
 
 @pytest.fixture(scope="module")
@@ -33,8 +33,8 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Write two models that share their initial weights and differ by random noise."""
     torch.set_num_threads(1)
     folder = tmp_path_factory.mktemp("parents")
-    sample = take_eval_sequences(np.frombuffer(TEXT.read_bytes(), np.uint8), num_bytes=16 * 64, seq_len=64)
-    model = initialize(CONFIG, sample[:, :-1], seed=1)
+    sample = TOKENIZER.encode(TEXT.read_bytes())[: 16 * 64].reshape(16, 64)
+    model = initialize(CONFIG, sample, seed=1)
     paths = []
     start = ParameterVector(model)[:]
     for number in range(2):

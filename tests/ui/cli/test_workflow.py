@@ -19,8 +19,6 @@ PURE_LIF = [
     "model.max_event=1",
     "model.gate=false",
     "model.norm=false",
-    "model.ngram_order=1",
-    "model.word_embedding=false",
     "model.copy_length=0",
 ]
 

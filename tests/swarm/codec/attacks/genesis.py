@@ -48,8 +48,9 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
         yield "max_guest_workers", value
     for value in (-65, 1, 1 << 63, -26.0, None):
         yield "fixed_point_exponent", value
-    for value in ({"": 1}, {"x" * 257: 1}, {"a": math.nan}, {"a": math.inf}, {"a": "x" * 1025}, {"a": None}, {"a": []}):
+    for value in ({"": 1}, {"x" * 257: 1}, {"a": math.nan}, {"a": math.inf}, {"a": None}, {"a": []}):
         yield "model", value
+    yield "model", {"a": "x" * ((1 << 19) + 1)}
     for field in ("train", "outer"):
         yield field, {"a": (1 << 64) - 1}
         yield field, {f"{n:04}": n for n in range(257)}
