@@ -7,7 +7,7 @@ The counts err on the high side:
 - One operator can be several CUDA launches. `_count_launches` has upper bounds, which no profiler has confirmed.
 - torch has no `foreach` path for `meta`, so the norm of the gradient counts launches for each tensor.
 
-The counted step does not overflow fp16, and no document starts within its sequences. Either would add work.
+The counted step does not overflow fp16, which would repeat it.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.model.support.gpu_speed import Cost, add_costs
 from benchmarks.model.support.kernel_traffic import replace_kernels
+from spikemesh.lm.data import TokenizedText
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
@@ -78,7 +79,7 @@ def count_step(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan)
 
 def _take_step(model: SpikingLM, optimizer: AdamW, train_config: TrainConfig, plan: DevicePlan) -> None:
     """Do what `Trainer.train_step` does on the device."""
-    text = np.zeros(2 * train_config.seq_len + 2, np.uint8)
+    text = TokenizedText(np.zeros(2 * train_config.seq_len + 2, np.uint8), model.config.tokenizer)
     runner = TBPTTRunner(text, train_config, seed=0, accumulator=GradientAccumulator(plan))
     with SpikeMeter(model) as meter:
         runner.train_step(model, optimizer, 0, train_config.learning_rate)

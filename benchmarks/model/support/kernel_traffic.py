@@ -6,6 +6,7 @@ counts of the Triton kernels against their loads and stores in Triton's interpre
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -16,7 +17,6 @@ import torch
 from torch import Tensor
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS
-from spikemesh.lm.layers.fused.copy_head import NUM_BYTES
 from spikemesh.lm.layers.fused.fast_weights import PADDED_INPUTS
 
 
@@ -54,9 +54,6 @@ def _count_accesses(name: str, grid: tuple[int, ...], arguments: Mapping[str, An
     if name == "norm.backward":
         return dict.fromkeys(("scale", "correction"), grid[1])
 
-    if name == "ngrams.find_rows":
-        return {"context": arguments["context_length"] * len(arguments["rows"]) / len(arguments["context"])}
-
     if name.startswith("fast_weights."):  # The kernels skip the padding.
         return dict.fromkeys(("x", "grad_x"), HEAD_INPUTS / PADDED_INPUTS)
 
@@ -70,18 +67,22 @@ def _count_accesses(name: str, grid: tuple[int, ...], arguments: Mapping[str, An
             accesses[key] = num_neurons / max(1, len(arguments[key]))
         return accesses
 
-    if name.startswith("copy_head."):
-        # The traffic depends on the text. This is the worst case, in which every distance matches at every step.
+    if name.startswith("copy_head.raise_logits"):
+        return dict.fromkeys(("gain", "damping"), math.prod(grid))
+
+    if name.startswith("copy_head.sum_votes"):
+        # The traffic depends on the text. This is the worst case, in which every age votes and matches at every step.
         batch_size, num_blocks = grid
-        num_distances = arguments["num_distances"]
-        num_matches = arguments["num_steps"] * num_distances
-        num_comparisons = (arguments["max_match"] - 1 + arguments["num_steps"]) * (num_distances + num_blocks)
+        num_ages = arguments["num_ages"]
+        num_votes = arguments["num_steps"] * num_ages
+        num_comparisons = (arguments["max_match"] - 1 + arguments["num_steps"]) * (num_ages + num_blocks)
         return {
-            "tokens": (num_comparisons + num_matches) / arguments["tokens"].shape[1],
-            "weight": batch_size * num_matches / len(arguments["weight"]),
+            "tokens": (num_comparisons + num_votes) / arguments["tokens"].shape[1],
+            "num_voters": num_blocks,
+            "weight": batch_size * num_votes / len(arguments["weight"]),
             "decay": batch_size,
-            "votes": 2 * num_distances / NUM_BYTES,  # An atomic addition is a load and a store.
-            "grad_votes": num_distances / NUM_BYTES,
-            "grad_weight": 2 * num_matches / len(arguments["weight"]),
+            "votes": 2 * num_ages / arguments["vocab_size"],  # An atomic addition is a load and a store.
+            "grad_votes": num_ages / arguments["vocab_size"],
+            "grad_weight": 2 * (num_votes + num_blocks) / len(arguments["weight"]),
         }
     return {}

@@ -4,8 +4,8 @@ Everything is derived from the configs. No weights are allocated, so the estimat
 for training comes from `train/memory.py`, and a node's other needs from `run/capacity.py`.
 
 A *synapse* is a trainable weight of a matrix, an *event* is what a neuron sends when it fires, and a *population* is a
-layer of neurons. The *fast weights* are a block's associative memory, and the *copy head* predicts bytes from
-repetitions in the earlier text.
+layer of neurons. The *fast weights* are a block's associative memory, and the *copy head* raises the logits of
+recent tokens.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, get_args
 
 import msgspec
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, NUM_KEY_GROUPS, NUM_KEYS
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, NUM_KEY_GROUPS, NUM_KEYS
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model.quantization import WeightFormat
 from spikemesh.lm.model.runtime_index import get_file_shapes
@@ -41,8 +41,8 @@ rows of the previous token. It also computes the error, scales the error, and sc
 """
 INFERENCE_PROCESS_BYTES = 50_000_000
 """The memory of `spikemesh generate` with no model loaded."""
-SESSION_BASE_BYTES = 8000
-"""The part of the C runtime's state for one text that every model needs, such as the latest bytes and the logits."""
+SESSION_BASE_BYTES = 1500
+"""The C runtime's own structs, and the headers of its allocations, for a model with few blocks."""
 
 
 class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,7 +54,7 @@ class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The dense weight count: the entries of all tensors, including those that are always zero."""
     num_synapses: int
     num_other_parameters: int
-    """Trainable parameters other than synapses: tables, convolutions, thresholds, leaks and the copy head."""
+    """Trainable parameters other than synapses: the embedding, convolutions, thresholds, leaks and the copy head."""
     num_parameters: int
     """The number of trainable parameters: `num_synapses + num_other_parameters`."""
     file_bytes: dict[str, int]
@@ -119,8 +119,8 @@ class Operations(NamedTuple):
     """The operations that inference needs per token. Their sum is the total.
 
     One operation is an addition, a multiplication, a multiply-add, a comparison, or a function such as SiLU of one
-    number. Moving data is free. Work that is done once per vector, such as a hash or the square root of a norm, is not
-    counted. Neither are the byte comparisons with which the copy head searches the earlier text.
+    number. Moving data is free. Work that is done once per vector, such as the square root of a norm, is not
+    counted. Neither are the comparisons with which the copy head searches the earlier text.
     """
 
     synaptic_events: float
@@ -134,7 +134,7 @@ class Operations(NamedTuple):
     gates: float
     """Two per gated neuron: the SiLU and the product."""
     residuals: float
-    """One per block and channel of the residual stream."""
+    """One per block and channel of the residual stream, and the additions that fold it for a narrow output layer."""
     fast_weights: float
     """`OPERATIONS_PER_HEAD` for each head."""
     copy_head: float
@@ -159,12 +159,17 @@ def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = No
         synaptic_events=sum(events[matrix.source] * matrix.fan_out for matrix in layout.matrices.values()),
         neurons=2 * num_neurons + operations_per_event * sum(events.values()),
         norms=2 * num_neurons if config.norm else 0,  # Each neuron has one normalized element in its input.
-        convolutions=(config.num_layers + 1) * config.d_model * config.conv_size,
+        convolutions=_count_taps(config),
         gates=2 * config.num_layers * config.d_ff if config.gate else 0,
-        residuals=config.num_layers * config.d_model,
+        residuals=config.num_layers * config.d_model + (config.d_model - config.d_embedding),
         fast_weights=config.num_layers * config.fast_weight_heads * OPERATIONS_PER_HEAD,
         copy_head=2 * COPY_WINDOW + 6 * min(COPY_WINDOW, config.vocab_size) if config.copy_length else 0,
     )
+
+
+def _count_taps(config: ModelConfig) -> int:
+    """Return the number of weights in all convolutions."""
+    return config.conv_size * (config.num_layers * config.d_model + config.d_embedding)
 
 
 def _count_file_bytes(config: ModelConfig, weight_format: WeightFormat) -> int:
@@ -175,13 +180,18 @@ def _count_file_bytes(config: ModelConfig, weight_format: WeightFormat) -> int:
 def estimate_session_bytes(config: ModelConfig) -> int:
     """Estimate the writable memory with which the C runtime reads one text. It does not depend on the weight format."""
     neuron_bytes = 9 * sum(config.layout.populations.values())  # a leak (4), a potential (4) and an event (1)
-    conv_bytes = 8 * (config.num_layers + 1) * config.d_model * config.conv_size  # the taps and their inputs
+    conv_bytes = 8 * _count_taps(config)  # the taps and their inputs
     fast_weight_bytes = 4 * config.num_layers * config.fast_weight_heads * (NUM_KEYS * HEAD_DIM + NUM_KEY_GROUPS)
-    copy_head_bytes = 5 * COPY_WINDOW if config.copy_length else 0  # a weight and a match length for each distance
-    num_outputs = max(matrix.num_outputs for matrix in config.layout.matrices.values())
-    # The outputs, the stream and the currents are float32. Shuffling and listing the events takes 7 bytes per neuron.
-    scratch_bytes = 4 * num_outputs + 8 * config.d_model + 7 * max(config.d_model, config.num_hidden)
-    return SESSION_BASE_BYTES + neuron_bytes + conv_bytes + fast_weight_bytes + copy_head_bytes + scratch_bytes
+    token_bytes = 13 * config.vocab_size  # a logit (4), a candidate for sampling (8) and where it is valid UTF-8 (1)
+    # The copy head has the votes of each token, and two IDs, three floats and a match length for each age.
+    copy_head_bytes = 4 * config.vocab_size + 17 * COPY_WINDOW if config.copy_length else 0
+    max_neurons = max(config.d_model, config.num_hidden)
+    num_currents = max(max_neurons, 2 * config.d_ff if config.gate else 0)
+    num_outputs = max(config.d_model, HEAD_INPUTS * config.fast_weight_heads)
+    # The stream, the currents and the outputs are float32. Shuffling and listing the events takes 7 bytes per neuron.
+    scratch_bytes = 4 * (config.d_model + num_currents + num_outputs) + 7 * max_neurons
+    layer_bytes = neuron_bytes + conv_bytes + fast_weight_bytes
+    return SESSION_BASE_BYTES + layer_bytes + token_bytes + copy_head_bytes + scratch_bytes
 
 
 def _estimate_inference_bytes(config: ModelConfig, weight_format: WeightFormat) -> int:

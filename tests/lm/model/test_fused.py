@@ -32,7 +32,7 @@ CONFIGS = {
 @pytest.fixture(autouse=True)
 def few_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The interpreter's time grows with the number of programs, and hardly with their size."""
-    monkeypatch.setattr(copy_head, "BLOCK_SIZE", 4096)
+    monkeypatch.setattr(copy_head, "AGES_PER_PROGRAM", 4096)
 
 
 def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:
@@ -58,8 +58,7 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
     """The text continues an earlier one, and one row is reset, so gradients also pass through the state."""
     model = perturb(initialize(CONFIGS[name], tokens, seed=3))
     text = torch.from_numpy(tokens[:2])
-    resets = torch.zeros(2, 7, dtype=torch.bool)
-    resets[1, 2] = True
+    resets = torch.tensor([False, True])
     batch = Batch(text[:, -8:], resets, read(model, text[:, :-8]))
     plan = DevicePlan(micro_batch=2)
     expected = take_step(model, batch, plan)

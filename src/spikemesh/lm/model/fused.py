@@ -7,7 +7,7 @@ fixed permutation, the *shuffle*, so each neuron writes its events straight to i
 Activations are feature-major: contiguous as [N, L, B]. The residual stream travels as two tensors: `u`, and the
 `branch` that the previous layer adds to it. The next layer does that addition while it reads the stream for its norm.
 
-Shapes: L tokens (time), B batch, D model width, N neurons, T tokens including the earlier text.
+Shapes: L tokens (time), B batch, D model width, N neurons.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from spikemesh.lm.layers import LIF
 from spikemesh.lm.layers.functional import call_with_recomputation
+from spikemesh.lm.layers.fused.copy_head import fused_copy_head
 from spikemesh.lm.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.lm.layers.fused.neurons import Neurons, read_currents, read_stream
 from spikemesh.lm.layers.fused.products import Weight, cast_weight, project
@@ -75,21 +76,29 @@ class FusedModel:
         unshuffled = torch.arange(model.config.d_embedding, device=self.device)
         _, events = _read_stream(model.head, self._fold(stream), unshuffled, head_state)
         (logits,) = project(events, self._w_head)
-        logits = logits.view(length, batch_size, -1).float()
+        logits = logits.view(length, batch_size, -1)
         if model.copy_head is not None:
             # A new text has nothing to copy before its start, so the padding need not be searched.
             searched = tokens.T if state is None else context
-            logits = model.copy_head(logits, searched)
-        return logits.transpose(0, 1), ModelState(context[length:], (*layers, head_state))
+            logits = fused_copy_head(logits, searched, *model.copy_head.compute_factors(len(searched)))
+        return logits.float().transpose(0, 1), ModelState(context[length:], (*layers, head_state))
 
     def _embed(self, tokens: Tensor) -> _Stream:
+        """Start the stream with the embeddings of `tokens` [L, B]."""
         embedding = self._model.embedding
-        rows = F.embedding(tokens, embedding.weight).permute(2, 0, 1)
-        u = rows.repeat(embedding.num_repeats, 1, 1)
+        # Transposing is slow, so it comes before the repetition, while the tensor is still narrow.
+        u = F.embedding(tokens, embedding.weight).permute(2, 0, 1).contiguous()
+        if embedding.num_repeats > 1:
+            u = u.repeat(embedding.num_repeats, 1, 1)
         return _Stream(u, torch.zeros_like(u, dtype=self._dtype))
 
     def _fold(self, stream: _Stream) -> _Stream:
-        u, branch = (part.unflatten(0, (self.config.embedding_divisor, -1)).sum(0) for part in stream)
+        """Cut the stream into parts of the output layer's width, and add these up."""
+        num_parts = self.config.embedding_divisor
+        if num_parts == 1:
+            return stream
+        # Without a dtype, CUDA's autocast would return float32 sums, and the head's events would inherit that dtype.
+        u, branch = (torch.unflatten(x, 0, (num_parts, -1)).sum(0, dtype=x.dtype) for x in stream)
         return _Stream(u, branch)
 
 

@@ -31,10 +31,12 @@ from spikemesh.lm.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.lm.layers.fused.neurons import MAX_TAPS, Neurons, read_currents, read_stream
 from spikemesh.lm.layers.norm import rms_norm
 from spikemesh.lm.model.config import ModelConfig
+from spikemesh.lm.tokenizer import END_OF_TEXT
 
 SURROGATE_SLOPE = 2.0
 MAX_EVENT = 5
-TEXT = b"The spike, the Spike's 2nd spike_train \xc3\xa9t\xc3\xa9.\nthe spike\n\n[`a`] {z@A-Z/0:9} " * 3
+VOCAB_SIZE = 1100
+TEXT = b"the spike, then the spikes, and then a train of spikes. " * 3
 
 
 class Shape(NamedTuple):
@@ -102,10 +104,12 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
     x = random(length, 2, 4 * HEAD_INPUTS).to(dtype)
     yield Case("the fast weights", _fused_fast_weights, fast_weights, (x, memory))
 
-    text = torch.tensor([[*TEXT], [-1] * (len(TEXT) - 30) + [*TEXT[:30]]]).T
-    yield Case("the embedding tables", partial(_find_rows, fused_lookup_rows), partial(_find_rows, lookup_rows), [text])
-    factors = random(6).exp(), random(len(text) - 1).exp(), random(1).exp(), random(1).exp()
-    yield Case("the copy head", partial(_fused_copy_head, length), partial(_plain_copy_head, length), (text, *factors))
+    # The second row has a short document, and then one that repeats it. Large logits reach the exponent's limits.
+    tokens = torch.tensor([[*TEXT], [*TEXT[:-40], END_OF_TEXT, *TEXT[:19], END_OF_TEXT, *TEXT[:19]]]).T
+    tokens = torch.where(tokens == ord(" "), VOCAB_SIZE - 1, tokens)
+    logits = (random(length, 2, VOCAB_SIZE) ** 5).to(dtype)
+    factors = random(7).exp(), random(len(TEXT) - 20).exp(), torch.tensor([0.75]), torch.tensor([1.25])
+    yield Case("the copy head", _fused_copy_head, _plain_copy_head, (logits, tokens, *factors))
 
 
 def _describe(beta: Tensor, threshold: Tensor) -> Neurons:
@@ -160,14 +164,9 @@ def _fused_fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     return y.permute(1, 2, 0), state
 
 
-def _find_rows(lookup: Callable[..., Tensor], text: Tensor) -> list[Tensor]:
-    tables = (LINE, 20), (WORD, 1009), (2, 1 << 24), (7, 18000)  # Each kind of table, with small and large sizes.
-    return [lookup(order, num_rows, text, length=80) for order, num_rows in tables]
+def _fused_copy_head(*inputs: Tensor) -> list[Tensor]:
+    return [fused_copy_head(*inputs)]
 
 
-def _fused_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor) -> list[Tensor]:
-    return [fused_copy_head(text, length, F.pad(weight, (1, 0)), *others)]  # Length 0 (no match) gets weight 0.
-
-
-def _plain_copy_head(length: int, text: Tensor, weight: Tensor, *others: Tensor) -> list[Tensor]:
-    return [compute_copy_head(text, length, 0, F.pad(weight, (1, 0)), *others)]
+def _plain_copy_head(*inputs: Tensor) -> list[Tensor]:
+    return [compute_copy_head(*inputs)]

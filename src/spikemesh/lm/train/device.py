@@ -176,8 +176,8 @@ def plan_training(
     if is_worker:
         hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(
-        f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} bytes at a "
-        f"time needs about {needs}.",
+        f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} tokens at "
+        f"a time needs about {needs}.",
         hint=f"{hint} You can also try anyway (--micro-batch 1).",
     )
 

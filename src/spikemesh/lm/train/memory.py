@@ -36,6 +36,8 @@ FLOAT_MOMENT_BYTES = 8
 """Adam's two moments of one weight, in float32."""
 MOMENT_BLOCK_SIZE = 256
 """The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
+LOSS_BYTES_PER_LOGIT = 12
+"""The backward pass of the cross-entropy holds the log-probabilities, their gradient and that of the logits."""
 MIN_QUANTIZED_SIZE = 4096
 """A matrix with fewer trainable weights keeps float32 moments."""
 
@@ -89,7 +91,7 @@ def count_carried_state_bytes(config: ModelConfig, train_config: TrainConfig) ->
 def _count_sequence_state_bytes(config: ModelConfig) -> int:
     """Return the size of the `ModelState` of one sequence."""
     num_floats = sum(config.layout.populations.values())
-    num_floats += (config.num_layers + 1) * (config.conv_size - 1) * config.d_model
+    num_floats += (config.conv_size - 1) * (config.num_layers * config.d_model + config.d_embedding)
     num_floats += config.num_layers * config.fast_weight_heads * HEAD_STATE_SIZE
     return 4 * num_floats + 8 * config.history_length
 
@@ -140,7 +142,9 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     saved = config.num_layers * (stream if checkpointing else block)
 
     # The peak comes while the backward pass is in the output layer or in the last block.
-    in_head = 2 * input_neurons + stream + 12 * config.vocab_size
+    head_neurons = (4 + 2 * value_bytes) * config.d_embedding
+    copy_head = (4 + value_bytes) * config.vocab_size if config.copy_length else 0  # the votes and the head's logits
+    in_head = head_neurons + copy_head + LOSS_BYTES_PER_LOGIT * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
     return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
 
@@ -156,8 +160,11 @@ def _estimate_sequence_bytes(
     state_bytes = 2 * _count_sequence_state_bytes(config)  # before the first token and after the last one
 
     # The peak comes while the backward pass is in the output layer, in the copy head, or in the last block.
-    in_head = (5 if on_cpu else 7) * stream_bytes + length * 12 * config.vocab_size
-    in_copy_head = 0 if on_cpu else 4 * stream_bytes + _estimate_copy_head_bytes(config, train_config)
+    head_bytes = length * (12 + value_bytes) * config.d_embedding  # It saves what a block's input neurons do.
+    if config.copy_length:
+        head_bytes += length * 4 * config.vocab_size  # the logits before they are raised
+    in_head = head_bytes + length * LOSS_BYTES_PER_LOGIT * config.vocab_size
+    in_copy_head = 0 if on_cpu else head_bytes + _estimate_copy_head_bytes(config, train_config)
     in_block = stream_bytes + length * (4 if on_cpu else 12) * config.num_hidden
     if checkpointing:
         in_block += block_bytes
@@ -184,7 +191,9 @@ def _estimate_copy_head_bytes(config: ModelConfig, train_config: TrainConfig) ->
     if not config.copy_length:
         return 0
     has_earlier_text = train_config.tbptt_sequences > 1
-    num_distances = COPY_WINDOW if has_earlier_text else min(train_config.seq_len, COPY_WINDOW)
+    num_ages = COPY_WINDOW if has_earlier_text else min(train_config.seq_len, COPY_WINDOW)
     num_tokens = min(train_config.seq_len, COPY_CHUNK_TOKENS)
     # Some of the tensors also cover the earlier tokens in which a match can start.
-    return (32 * num_tokens + 20 * config.copy_length) * num_distances
+    voter_bytes = (32 * num_tokens + 20 * config.copy_length) * num_ages
+    # The gradient of all logits, and the intermediate results of one chunk.
+    return voter_bytes + (4 * train_config.seq_len + 28 * num_tokens) * config.vocab_size

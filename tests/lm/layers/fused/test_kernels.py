@@ -8,27 +8,33 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
 from benchmarks.model.support.kernel_traffic import count_kernel_bytes
+from spikemesh.lm.layers.copy_head import compute_copy_head
 from spikemesh.lm.layers.functional import list_lif_cases
-from spikemesh.lm.layers.fused.check import run_both_passes
+from spikemesh.lm.layers.fused import copy_head
+from spikemesh.lm.layers.fused.check import draw, run_both_passes
 from spikemesh.lm.layers.fused.copy_head import fused_copy_head
 from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.layers.fused.neurons import fused_lif
 from spikemesh.lm.model import FusedModel, SpikingLM
 from spikemesh.lm.model.fused_check import Shape, iter_cases
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from tests.lm.model.conftest import FULL_CONFIG
 
 pytest.importorskip("triton")
 
 ROOT = Path(__file__).parents[4]
 KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
+NUM_KERNELS = 10
 LONG_SHAPES = [pytest.param(shape, marks=pytest.mark.long) for shape in (Shape(9, 8, 64), Shape(4, 2, 131))]
 
 
@@ -39,6 +45,20 @@ def test_kernels_match_the_plain_layers(shape: Shape) -> None:
         actual = run_both_passes(case.fused, case.inputs)
         expected = run_both_passes(case.plain, case.inputs)
         torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4, msg=lambda text, c=case: f"{c.name}: {text}")
+
+
+@pytest.mark.parametrize("num_tokens", [6, 30])
+def test_copy_head_matches_the_plain_one_where_documents_end(num_tokens: int) -> None:
+    """Documents end before and among the steps, and the context is as short as the steps or longer than the window."""
+    random = partial(draw, torch.Generator().manual_seed(0))
+    choices = torch.tensor([7, 7, 7, 40_000, 40_000, END_OF_TEXT])  # One ID does not fit a signed 16-bit number.
+    tokens = choices[torch.randint(len(choices), (num_tokens, 2), generator=torch.Generator().manual_seed(1))]
+    factors = random(4).exp(), random(min(num_tokens, 12)).exp(), torch.tensor([0.75]), torch.tensor([0.5])
+    inputs = random(6, 2, 40_001), tokens, *factors
+    with patch.object(copy_head, "LOGITS_PER_PROGRAM", 1 << 16):  # Each program takes long in the interpreter.
+        actual = run_both_passes(lambda *x: [fused_copy_head(*x)], inputs)
+    expected = run_both_passes(lambda *x: [compute_copy_head(*x)], inputs)
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4)
 
 
 def test_empty_sequence_leaves_the_potentials_unchanged() -> None:
@@ -124,9 +144,9 @@ def test_counted_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None
     cases = list_lif_cases(torch.float32)
     run_both_passes(cases[0].fused, cases[0].inputs)
 
-    assert len({entry.name for entry in traffic}) == 9
+    assert len({entry.name for entry in traffic}) == NUM_KERNELS
     for entry in traffic:
-        if entry.name.startswith("copy_head"):  # Its count is the worst case, which the next test reaches.
+        if entry.name.startswith("copy_head.sum_votes"):  # Its count is the worst case, which the next test reaches.
             assert entry.moved < entry.counted
         else:
             assert entry.moved == entry.counted, entry.name
@@ -134,7 +154,7 @@ def test_counted_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None
 
 def test_copy_head_has_its_counted_traffic_when_everything_matches(traffic: list[Traffic]) -> None:
     factors = [torch.ones(size, requires_grad=True) for size in (4, 150, 1, 1)]
-    fused_copy_head(torch.zeros(200, 2, dtype=torch.int64), 5, *factors).sum().backward()
+    fused_copy_head(torch.zeros(5, 2, 1100), torch.zeros(200, 2, dtype=torch.int64), *factors).sum().backward()
     assert [entry.moved for entry in traffic] == [entry.counted for entry in traffic] != []
 
 
@@ -169,7 +189,7 @@ def test_kernels_compile_without_spills(tmp_path: Path, capability: int, dtypes:
     assert result.returncode == 0, result.stderr
     binaries = json.loads(result.stdout)
 
-    assert len({binary["name"] for binary in binaries}) == 9
+    assert len({binary["name"] for binary in binaries}) == NUM_KERNELS
     for binary in binaries:
         assert binary["spilled_bytes"] == 0, binary
         assert binary["is_compared"], f"the start-up comparison misses a version of {binary['name']}"
