@@ -3,7 +3,7 @@
 The benchmark has three parts, and saves each as its own result file:
 
     speed       The time of a matrix product, of a training step and of generation, on one core. 3 minutes.
-    device      GPU memory at 8 x 512 bytes, from counting live tensors on the `meta` device. 3 minutes.
+    device      GPU memory at 8 x 512 tokens, from counting live tensors on the `meta` device. 3 minutes.
     swarm       Two volunteers, one of them killed, and a late peer that does not train. 45 minutes of training.
 
 `swarm` needs 20 GB of memory, 25 GB of disk and the Debian package `anarchism`. No part runs on a GPU: use

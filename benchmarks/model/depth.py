@@ -3,7 +3,7 @@
 Both stages train on Python's standard library, on one core. Their runs are cached in benchmarks/results/depth.
 
     narrow   A model of width 48 must beat the same model with its blocks frozen. Both start from the same weights and
-             read the same batches. They have no gate, tables, fast weights or copy head. 20 minutes.
+             read the same batches. They read bytes, and have no gate, fast weights or copy head. 20 minutes.
     preset   `1b-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
 """
 
@@ -19,8 +19,7 @@ import torch
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.model.support.short_training import sample_calibration_tokens, train
-from spikemesh.lm.data import Corpus, take_eval_sequences
+from benchmarks.model.support.short_training import prepare_task, train
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import Preset, build_preset, load_preset
@@ -43,8 +42,6 @@ NARROW = {
     # multiplies the gradient by 1,000.
     "model.block_rate": 0.3,
     "model.gate": False,
-    "model.ngram_order": 1,
-    "model.word_embedding": False,
     "model.copy_length": 0,
     "train.num_rounds": 1,
     "train.inner_steps": 200,
@@ -73,17 +70,16 @@ NUM_GENERATED_BYTES = 100
 
 def measure_training(preset: Preset, held_out_bytes: int, *, freeze_blocks: bool) -> tuple[SpikingLM, dict[str, Any]]:
     """Initialize and train a model. Return it with its held-out losses in bits per byte, rates and CPU times."""
-    corpus = Corpus.standard_library()
-    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=held_out_bytes, seq_len=preset.train.seq_len)
+    config, text, calibration, held_out = prepare_task(preset, held_out_bytes=held_out_bytes, seed=0)
 
     start_s = time.process_time()
-    model = initialize(preset.model, sample_calibration_tokens(corpus, preset.train, seed=0), seed=0)
+    model = initialize(config, calibration, seed=0)
     init_s = time.process_time() - start_s
     loss_before = evaluate_loss(model, held_out)
 
     model.blocks.requires_grad_(not freeze_blocks)
     start_s = time.process_time()
-    train(model, corpus, preset.train, seed=0)
+    train(model, text, preset.train, seed=0)
     train_s = time.process_time() - start_s
 
     rates = measure_spike_rates(model, torch.from_numpy(held_out[:16, :-1]))
@@ -109,7 +105,9 @@ def measure_preset(preset: Preset) -> dict[str, Any]:
     session = Runtime(model.to_weights()).new_session()
     start_s = time.process_time()
     text = generate(session, PROMPT, num_bytes=NUM_GENERATED_BYTES)
-    result["bytes_per_s"] = session.statistics.num_steps / (time.process_time() - start_s)
+    seconds = time.process_time() - start_s
+    result["tokens_per_s"] = session.statistics.num_steps / seconds
+    result["bytes_per_s"] = (len(PROMPT) + len(text)) / seconds
     result["text"] = text.decode()
     result["peak_rss_bytes"] = peak_rss_bytes()
     return result
@@ -124,7 +122,7 @@ def load_run(report: Report, name: str, preset: Preset, measure: Callable[[Prese
 def report_training(report: Report, preset: Preset, run: dict[str, Any]) -> None:
     """Report what both stages measure."""
     size = preset.model.layout.describe_size()
-    batch = f"{preset.train.batch_size} x {preset.train.seq_len} bytes"
+    batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens"
     report.at_least("populations", run["num_populations"], "populations", target=NUM_POPULATIONS, note=size)
     report.record("init.time", run["init_s"], "CPU seconds", note="")
     report.record("step.time", run["step_s"], "CPU seconds", note=batch)
@@ -150,7 +148,8 @@ def run_preset(report: Report) -> None:
     report_training(report, preset, run)
     report.at_least("gain", run["loss_before"] - run["loss_after"], BPB, target=MIN_GAIN_BPB, note="before minus after")
     report.record("memory", run["peak_rss_bytes"], "bytes", note="peak of the process")
-    report.record("generate.speed", run["bytes_per_s"], "bytes per CPU second", note="runtime, float32")
+    note = f"runtime, float32; {run['tokens_per_s']:.1f} tokens per CPU second"
+    report.record("generate.speed", run["bytes_per_s"], "bytes per CPU second", note=note)
     report.record("generate.text", run["text"], "text", note=f"continues {PROMPT.decode()!r}")
 
 

@@ -1,7 +1,7 @@
 """Compare three initialization schemes by their firing rates, their STDP drift and the loss after short training.
 
-`nano` trains on 0.3 MB of Python's standard library. All figures come from held-out text, and are means over the seeds.
-The schemes are in `support/init_schemes.py`.
+`nano` trains on Python's standard library for 300 steps. All figures come from held-out text, and are means over the
+seeds. The schemes are in `support/init_schemes.py`.
 
 The runs take about four minutes on one core, and are cached in benchmarks/results/init_study.
 """
@@ -17,8 +17,7 @@ import torch
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
-from benchmarks.model.support.short_training import sample_calibration_tokens, train
-from spikemesh.lm.data import Corpus, take_eval_sequences
+from benchmarks.model.support.short_training import prepare_task, train
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.utils.system import keep_freed_memory
@@ -38,20 +37,18 @@ UNITS = {
 
 def measure(preset: Preset, scheme: Scheme, seed: int) -> dict[str, float]:
     """Return the figures in `UNITS` for one run."""
-    corpus = Corpus.standard_library()
-    held_out = take_eval_sequences(corpus.held_out_text, num_bytes=HELD_OUT_BYTES, seq_len=preset.train.seq_len)
-    tokens = sample_calibration_tokens(corpus, preset.train, seed=seed)
-    model = initialize_with_scheme(scheme, preset.model, tokens, seed)
+    config, text, calibration, held_out = prepare_task(preset, held_out_bytes=HELD_OUT_BYTES, seed=seed)
+    model = initialize_with_scheme(scheme, config, calibration, seed)
 
     stride = len(held_out) // NUM_SPIKE_SEQUENCES
     spikes = record_spikes(model, torch.from_numpy(held_out[::stride, :-1]))
     rates = torch.cat([values.mean((0, 1)) for name, values in spikes.items() if name.startswith("blocks.")])
 
-    train(model, corpus, preset.train, seed=seed)
+    train(model, text, preset.train, seed=seed)
     return {
         "rate": float(rates.mean()),
         "rate_std": float(rates.std()),
-        "drift": compute_relative_drift(preset.model, spikes),
+        "drift": compute_relative_drift(config, spikes),
         "loss": nats_to_bits(evaluate_loss(model, held_out)),
     }
 

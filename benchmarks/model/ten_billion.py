@@ -2,7 +2,7 @@
 
 The benchmark has six parts, and saves each as its own result file:
 
-    device      GPU memory for 512 bytes, from counting live tensors on the `meta` device.
+    device      GPU memory for 512 tokens, from counting live tensors on the `meta` device.
     1b          `init`, `run` and all model files with the preset `1b`.
     init        The time and the memory of `spikemesh init`.
     run         A volunteer trains three rounds and is killed once. A second node follows it without training.
@@ -80,7 +80,7 @@ TARGETS_1B = {
     "memory": 3e9,
     "folder": 3.5e9,
     "follower.memory": 1e9,
-    "file.float": 350e6,
+    "file.float": 360e6,
     "file.int8": 100e6,
     "file.int4": 55e6,
     "generate.int8.memory": 400e6,
@@ -175,13 +175,17 @@ class Experiment:
         path = export(self.root / "follower", weight_format)
         self._record_phase(f"export.{weight_format}", "`spikemesh export`")
         self._check(f"file.{weight_format}", path.stat().st_size, "bytes", "on disk")
-        seconds, peak_bytes = run_on_one_core("generate", path, "--length", 1 + GENERATED_BYTES)
+        _, peak_bytes = run_on_one_core("generate", path, "--length", GENERATED_BYTES)
         self._check(f"{name}.memory", peak_bytes, "bytes", "including the mapped file")
         startup_s = Spread.from_values([run_on_one_core("generate", path, "--length", 1)[0] for _ in range(3)]).median
         self._check(
             f"{name}.startup", startup_s, "s", "a process that generates one byte; the file is in the page cache"
         )
-        self.report.record(f"{name}.speed", GENERATED_BYTES / (seconds - startup_s), "bytes/s", note="on one core")
+        # The model may end its text early, so only the command knows how much it has generated.
+        command = [*COMMAND, "generate", path, "--length", str(GENERATED_BYTES), "--json"]
+        result = json.loads(subprocess.check_output(command))
+        note = f"on one core; {result['tokens_per_second']:.1f} tokens/s"
+        self.report.record(f"{name}.speed", result["bytes_per_second"], "bytes/s", note=note)
         return path
 
     def measure_loss(self, trained: Path) -> None:

@@ -13,17 +13,21 @@ import torch
 from torch import Tensor
 
 from benchmarks.common.report import RESULTS
-from benchmarks.model.gpu_step import SPEEDS_PATH, format_speeds
+from benchmarks.model.gpu_step import PRESETS, SPEEDS_PATH, format_speeds
 from benchmarks.model.support.gpu_counter import OperationCounter, count_step, extrapolate_costs
 from benchmarks.model.support.gpu_speed import Cost, Gpu, add_costs
 from benchmarks.model.support.kernel_traffic import replace_kernels
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.lm.model import ModelConfig
+from spikemesh.lm.planner import PROSE_BYTES_PER_TOKEN
+from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
 
-CONFIG = ModelConfig(d_model=256, d_ff=512, num_layers=2, density=0.125, fast_weight_heads=2, column_embedding=True)
+CONFIG = ModelConfig(
+    vocab_size=512, d_model=256, embedding_divisor=4, d_ff=512, num_layers=2, density=0.125, fast_weight_heads=2
+)
 """It has every part of `1b`."""
-TRAIN_CONFIG = TrainConfig(batch_size=32, seq_len=64, lr_base_fan_in=100, depth_lr_exponent=1, head_lr_mult=1.5)
+TRAIN_CONFIG = TrainConfig(batch_size=32, seq_len=64, lr_base_fan_in=100, depth_lr_exponent=1)
 PLAN = DevicePlan(device="meta", precision="fp16", micro_batch=16, fused=True)
 
 
@@ -101,7 +105,7 @@ def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, mo
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     config = CONFIG.replace(num_layers=4)
     if not fused:  # These parts have many different operators, each of which is slow at first.
-        config = config.replace(fast_weight_heads=0, copy_length=0, word_embedding=False, column_embedding=False)
+        config = config.replace(fast_weight_heads=0, copy_length=0)
     train_config = TRAIN_CONFIG.replace(batch_size=7, seq_len=2, moment_bits=8, tbptt_sequences=2)
     plan = DevicePlan(precision="fp16", micro_batch=2, checkpointing=fused, fused=fused)
     expected = count_step(config, train_config, plan).costs
@@ -109,15 +113,15 @@ def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, mo
     assert actual.keys() == expected.keys()
     for name, cost in expected.items():
         assert [*actual[name]] == pytest.approx([*cost]), name
-    num_weights = config.layout.num_synapses - 256 * config.d_model  # The head keeps float32 moments.
+    num_weights = config.layout.num_synapses - config.vocab_size * config.d_embedding  # The head keeps float32 moments.
     assert expected["bitsandbytes.adam"].traffic_bytes == pytest.approx(16 * num_weights, rel=0.01)
 
 
 @pytest.mark.parametrize(
     ("checkpointing", "budget", "peak_bytes"),
     [
-        (False, Cost(1200, 460e6, 4e6, half_flops=3.3e9, float_flops=0, synchronizations=2), 37e6),
-        (True, Cost(1375, 562e6, 6e6, half_flops=3.9e9, float_flops=0, synchronizations=2), 26e6),
+        (False, Cost(900, 400e6, 4.2e6, half_flops=2.4e9, float_flops=0, synchronizations=2), 35e6),
+        (True, Cost(1075, 500e6, 6.1e6, half_flops=3e9, float_flops=0, synchronizations=2), 23e6),
     ],
 )
 def test_fused_step_stays_within_its_budget(checkpointing: bool, budget: Cost, peak_bytes: float) -> None:
@@ -130,5 +134,9 @@ def test_fused_step_stays_within_its_budget(checkpointing: bool, budget: Cost, p
 
 
 def test_the_planner_has_the_speeds_of_the_committed_results() -> None:
-    results = json.loads((RESULTS / "gpu_step.json").read_text())["results"]
+    results = json.loads((RESULTS / "gpu_step.step.json").read_text())["results"]
     assert SPEEDS_PATH.read_text() == format_speeds(results)
+    values = {line["name"]: line["value"] for line in results}
+    for preset in PRESETS:
+        assumed = PROSE_BYTES_PER_TOKEN[load_preset(preset).model.vocab_size]
+        assert assumed == pytest.approx(values[f"{preset}.bytes_per_token"], rel=0.02)

@@ -30,11 +30,14 @@ from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, make_model
 from tests.support import simulated_device
 from tests.support.simulated_device import NAME, SimulatedDevice
+from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 ALL_PARTS = {
     "model.d_model": 64,
     "model.fast_weight_heads": 1,
-    "model.column_embedding": True,
+    "model.embedding_divisor": 2,
+    "model.vocab_size": VOCAB_SIZE,
+    "model.merges": TOKENIZER.to_base64(),
     "train.num_rounds": 100_000,
     "train.inner_steps": 4,  # With fewer, no step would overlap with publishing.
     "train.batch_size": 2,
@@ -59,9 +62,10 @@ def device(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedDevice]:
 
 
 @pytest.fixture
-def wrong_remainder(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the device compute integer remainders in float32, as torch 2.7 does on Apple GPUs."""
-    monkeypatch.setattr(Tensor, "__mod__", lambda x, n: (x if x.is_cpu else x.float()).remainder(n).to(x.dtype))
+def wrong_scatter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the device lose additions to the same element, as it would without atomics. The copy head needs them."""
+    scatter_add = Tensor.scatter_add
+    monkeypatch.setattr(Tensor, "scatter_add", lambda x, *args: scatter_add(x, *args) if x.is_cpu else x.scatter(*args))
 
 
 def test_device_rejects_what_a_gpu_would(device: SimulatedDevice) -> None:
@@ -97,7 +101,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[Step]:
     def record(trainer: Trainer, *args: Any) -> Any:
         report = train_step(trainer, *args)
         if trainer.model.device.type == NAME:
-            steps.append(Step(trainer.learner.step + 1, trainer.model.embedding.bytes[ord("7")].tolist()))
+            steps.append(Step(trainer.learner.step + 1, trainer.model.embedding.weight[ord("7")].tolist()))
         return report
 
     monkeypatch.setattr(Trainer, "train_step", record)
@@ -143,17 +147,17 @@ def test_worker_publishes_evaluates_resumes_and_rebases(
         wait_for(run, lambda: steps[-1].embedding_of_7 != initial)
 
 
-@pytest.mark.usefixtures("wrong_remainder")
+@pytest.mark.usefixtures("wrong_scatter")
 def test_join_refuses_a_faulty_device(tmp_path: Path, steps: list[Step]) -> None:
     text = tmp_path / "text.txt"
     text.write_text("the quick brown fox\n" * 500)
     run = spikemesh.create(tmp_path / "run", data=text, preset="tiny", rounds=1)
-    with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*embedding\.ngrams.*--device cpu"):
+    with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*--device cpu"):
         spikemesh.join(run, **JOIN_OPTIONS).leave()
     assert not steps and not run.log()
 
 
-@pytest.mark.usefixtures("wrong_remainder")
+@pytest.mark.usefixtures("wrong_scatter")
 def test_other_rank_refuses_a_faulty_device() -> None:
     config, train_config, _ = load_preset("tiny")
     ranks = MagicMock(rank=1, size=2)

@@ -51,6 +51,21 @@ def test_more_workers_help_only_until_saturation() -> None:
     )
 
 
+def test_longer_tokens_cover_the_same_text_in_fewer_rounds() -> None:
+    short, long = (plan("1b", bytes_per_token=size, tokens_per_s=1000, num_workers=1) for size in (1, 4))
+    assert short.text_bytes == pytest.approx(100e9, rel=0.001) == long.text_bytes
+    assert long.num_tokens == pytest.approx(25e9, rel=0.001)
+    assert short.timing.duration_s == pytest.approx(4 * long.timing.duration_s, rel=0.001)
+    assert long.timing.tokens_per_s == pytest.approx(1000, rel=0.01)
+    assert long.timing.bytes_per_s == pytest.approx(long.text_bytes / long.timing.duration_s)
+
+
+def test_the_assumed_size_of_a_token_grows_with_the_vocabulary() -> None:
+    plans = [plan("tiny", {"model.vocab_size": size}) for size in (257, 500, 1024, 10_000, 65_536)]
+    sizes = [result.text_bytes / result.num_tokens for result in plans]
+    assert sizes[0] == 1 and sizes == sorted(set(sizes)) and sizes[-1] < 5
+
+
 def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     result = plan()
     bytes_per_s = 200 * result.size.update_bytes / result.timing.round_s
@@ -101,6 +116,8 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     result = json.loads(run(*command, "--set", "train.inner_steps=4096", "--tokens-per-s", "900", "--json")[1])
     assert result["timing"]["bottleneck"] == "training" and result["num_rounds"] == 1
     assert (result["inputs"][0]["value"], result["inputs"][0]["origin"]) == (900, "measured")
+    result = json.loads(run(*command, "--bytes-per-token", "2", "--json")[1])
+    assert result["text_bytes"] == 2 * result["num_tokens"]
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
 
 

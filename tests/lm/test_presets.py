@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import itertools
+import json
+import math
 import re
 import tomllib
 from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 import spikemesh
+from spikemesh.kernels.spiking.lif import get_event_unit
+from spikemesh.lm.layers import BlockSparseLinear
+from spikemesh.lm.model import initialize
+from spikemesh.lm.model.layout import EMBEDDING
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.identity import Identity
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
@@ -24,12 +34,35 @@ def text(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("name", "num_weights", "num_parameters"), [("1b", 1.088e9, 82e6), ("1b-deep", 1.088e9, 82e6), ("10b", 1e10, 682e6)]
+    ("name", "num_weights", "max_parameters"),
+    [("1b", 1.088e9, 106e6), ("1b-deep", 1.088e9, 110e6), ("10b", 1e10, 860e6)],
 )
-def test_large_presets_have_the_promised_size(name: str, num_weights: float, num_parameters: float) -> None:
-    layout = load_preset(name).model.layout
-    assert layout.num_weights == pytest.approx(num_weights, rel=0.001)
-    assert layout.num_parameters == pytest.approx(num_parameters, rel=0.1)
+def test_large_presets_have_the_promised_size(name: str, num_weights: float, max_parameters: float) -> None:
+    config = load_preset(name).model
+    layout = config.layout
+    assert layout.num_weights == pytest.approx(num_weights, rel=0.01)
+    assert layout.num_parameters <= max_parameters
+    assert config.vocab_size >= 8192
+    vocabulary_parameters = sum(math.prod(layout.compact_shapes[key]) for key in (EMBEDDING, "head.w_out.weight"))
+    assert vocabulary_parameters <= layout.num_parameters / 3
+
+
+@pytest.mark.parametrize("name", ["25m", "1b", "1b-deep", "10b"])
+def test_every_matrix_multiplies_only_events(name: str) -> None:
+    """The model has the preset's parts at a smaller size. A narrow output layer must not need a projection."""
+    config = load_preset(name).model.replace(d_model=64, d_ff=64, num_layers=1, vocab_size=300)
+    tokens = np.random.default_rng(0).integers(300, size=(2, 16))
+    model = initialize(config, tokens, seed=0)
+    inputs = []
+    for module in model.modules():
+        if isinstance(module, BlockSparseLinear):
+            module.register_forward_pre_hook(lambda _, args: inputs.append(args[0] / get_event_unit(config.max_event)))
+    with FlopCounterMode(display=False) as counter, torch.no_grad():
+        model(torch.from_numpy(tokens))
+    assert counter.get_total_flops() == 2 * tokens.size * config.layout.num_synapses, "there are no other products"
+    assert len(inputs) == len(config.layout.matrices)
+    for sizes in inputs:
+        assert sizes.any() and torch.isin(sizes, torch.arange(config.max_event + 1.0)).all()
 
 
 def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
@@ -73,11 +106,12 @@ def test_shown_preset_gives_same_run_id(
 def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
     sections = [config.to_dict() for config in load_preset("tiny")]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
+    changed[0] |= {"merges": Tokenizer([(ord("d"), ord("e"))]).to_base64()}
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
     changed[0] |= {"max_event": 7}  # the default is the largest value
     changed[1] |= {"moment_bits": 8}
     changes = [
-        f"--set={section}.{name}={str(value).lower()}"
+        f"--set={section}.{name}={json.dumps(value)}"
         for section, values in zip(("model", "train", "outer"), changed, strict=True)
         for name, value in values.items()
     ]
@@ -87,7 +121,9 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     assert all(old[name] != new[name] for old, new in zip(sections, changed, strict=True) for name in old)
 
 
-def change_value(value: object) -> int | float:
+def change_value(value: object) -> int | float | str:
+    if isinstance(value, str):
+        return value
     if isinstance(value, bool):
         return not value
     return value + 1 if isinstance(value, int) else float(value) / 2 or 0.5  # type: ignore[arg-type]

@@ -43,23 +43,22 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
 
 
 def test_operations_match_a_count_by_hand() -> None:
-    config = ModelConfig(d_model=16, d_ff=32, density=0.5, fast_weight_heads=1, ngram_dim=8)
-    rates = {"blocks.0.input": 0.5, "blocks.0.hidden": 0.25, "head.input": 0.125}  # 8, 16 and 2 events
+    config = ModelConfig(vocab_size=300, d_model=16, embedding_divisor=2, d_ff=32, density=0.5, fast_weight_heads=1)
+    rates = {"blocks.0.input": 0.5, "blocks.0.hidden": 0.25, "head.input": 0.25}  # 8, 16 and 2 events
     assert count_operations(config, rates)._asdict() == {
-        "synaptic_events": 8 * (32 + 97) + 16 * 8 + 2 * 256,
-        "neurons": 2 * (16 + 64 + 16) + 3 * (8 + 16 + 2),
-        "norms": 2 * (16 + 32 + 32 + 16),
-        "convolutions": 2 * 16 * 4,
+        "synaptic_events": 8 * (32 + 97) + 16 * 8 + 2 * 300,
+        "neurons": 2 * (16 + 64 + 8) + 3 * (8 + 16 + 2),
+        "norms": 2 * (16 + 32 + 32 + 8),
+        "convolutions": (16 + 8) * 4,
         "gates": 2 * 32,
-        "residuals": 16,
+        "residuals": 16 + 8,
         "fast_weights": 64 + 24 * 32 + 3 * 32,
-        "tables": 3 * 8,
-        "copy_head": 4096 / 16 + 256,
+        "copy_head": 2 * 1024 + 6 * 300,
     }
 
 
 def test_parts_that_are_turned_off_cost_no_operations() -> None:
-    config = ModelConfig(gate=False, norm=False, ngram_order=1, word_embedding=False, copy_length=0, max_event=1)
+    config = ModelConfig(gate=False, norm=False, copy_length=0, max_event=1)
     parts = {name for name, count in count_operations(config)._asdict().items() if count}
     assert parts == {"synaptic_events", "neurons", "convolutions", "residuals"}
 

@@ -12,7 +12,8 @@ import numpy as np
 import torch
 
 from benchmarks.common.report import Report, Spread
-from spikemesh.lm.data import Corpus, Text, sample_batch
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Corpus, TokenizedText, sample_batch
 from spikemesh.lm.inference import Runtime
 from spikemesh.lm.layers import BlockSparseLinear
 from spikemesh.lm.layers.memory_format import to_feature_major
@@ -25,7 +26,7 @@ from spikemesh.utils.system import keep_freed_memory
 
 BATCH_SIZE = 4
 SEQ_LEN = 256
-GENERATED_BYTES = 200
+GENERATED_TOKENS = 200
 PROFILE_ROWS = 8
 
 
@@ -63,7 +64,9 @@ def measure_matrix(report: Report, config: ModelConfig, precisions: list[str]) -
     report_times(report, "matrix", time_in_turns(functions, 7), note)
 
 
-def make_step(weights: ModelWeights, text: Text, train_config: TrainConfig, precision: str) -> Callable[[], object]:
+def make_step(
+    weights: ModelWeights, text: TokenizedText, train_config: TrainConfig, precision: str
+) -> Callable[[], object]:
     model = SpikingLM.from_weights(weights)
     accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=BATCH_SIZE))
     runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
@@ -84,15 +87,18 @@ def report_profile(report: Report, step: Callable[[], object], precision: str) -
         report.record(f"profile.{name}", microseconds / times.total(), "of a step", note=f"blocks in {precision}")
 
 
-def measure_generation(report: Report, weights: ModelWeights, text: Text) -> None:
-    prompt = bytes(np.asarray(text[:GENERATED_BYTES]))
+def measure_generation(report: Report, weights: ModelWeights, text: TokenizedText) -> None:
+    (prompt,) = text.read([0], GENERATED_TOKENS)
     sessions = {
         name: Runtime(weights, weight_format=weight_format).new_session()
         for name, weight_format in (("int8", "int8"), ("int4", "int4"), ("fp32", "float"))
     }
     seconds = time_in_turns({name: partial(session.feed, prompt) for name, session in sessions.items()}, 5)
     rate = np.mean([*sessions["int8"].rates().values()])
-    report_times(report, "generation", seconds, f"{GENERATED_BYTES} bytes; spike rate {rate:.2f}")
+    num_bytes = text.tokenizer.count_bytes(prompt)
+    report_times(
+        report, "generation", seconds, f"{GENERATED_TOKENS} tokens of {num_bytes} bytes; spike rate {rate:.2f}"
+    )
 
 
 def measure_speed(report: Report, preset: str) -> None:
@@ -102,11 +108,14 @@ def measure_speed(report: Report, preset: str) -> None:
     precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
     measure_matrix(report, config, precisions)
 
-    text = Corpus.load(None).train_text
+    source = Corpus.load(None).train_text
+    config = add_tokenizer(config, source)
+    text = TokenizedText(source, config.tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=4, seq_len=128)[:, :-1]
     weights = initialize(config, sample, seed=0).to_weights()
     measure_generation(report, weights, text)
 
     steps = {precision: make_step(weights, text, train_config, precision) for precision in precisions}
-    report_times(report, "step", time_in_turns(steps, 3), f"{BATCH_SIZE} x {SEQ_LEN} bytes, with AdamW")
+    note = f"{BATCH_SIZE} x {SEQ_LEN} tokens of {text.bytes_per_token:.2f} bytes, with AdamW"
+    report_times(report, "step", time_in_turns(steps, 3), note)
     report_profile(report, steps[precisions[-1]], precisions[-1])

@@ -19,7 +19,8 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from spikemesh.lm.data import Corpus
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.corpus import Document
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import bigram_loss
@@ -28,7 +29,7 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.units import nats_to_bits
 
 SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30}
-"""Short rounds of small batches, because one CPU core reads under 1 MB in 45 minutes."""
+"""Short rounds of small batches, because one CPU core reads only about 1 MB in 45 minutes."""
 HELD_OUT_BYTES = 16_000
 KILL_AT = 0.4
 """When one volunteer is killed, as a fraction of the rounds."""
@@ -84,8 +85,7 @@ def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) ->
     report.at_most("digests", len({s.digest for s in statistics}), "distinct", target=1, note="among three nodes")
     report.record("memory", max(s.peak_rss_bytes for s in statistics), "bytes", note="peak of any node")
     report.record("folder", max(monitor.peak_disk.values()), "bytes", note="peak of any node")
-    train_config = load_preset(preset, SWARM_TRAIN).train
-    num_bytes = statistics[0].num_updates * train_config.inner_steps * train_config.batch_size * train_config.seq_len
+    num_bytes = sum(s.dataset.num_trained_bytes for s in statistics[:2])
     report.record("trained", num_bytes, "bytes of text", note=f"{statistics[0].num_updates} updates")
     report_losses(report, late.folder.path, num_bytes)
 
@@ -101,7 +101,7 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
         loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte
         report.at_most(f"loss.{kind}", loss, "bits per byte", target=bigram, note=f"{len(text):,} held-out bytes")
     nano = run.with_name("nano")
-    create_run(nano, "nano", {"train.num_rounds": count_nano_rounds(num_bytes)}, "--data", PROSE)
+    create_run(nano, "nano", {"train.num_rounds": count_nano_rounds(corpus, num_bytes)}, "--data", PROSE)
     volunteer = NodeProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
     with LocalSwarm([volunteer]):
         volunteer.start(str(nano))
@@ -110,6 +110,9 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     report.record("loss.nano", spikemesh.evaluate(nano, path).bits_per_byte, "bits per byte", note=note)
 
 
-def count_nano_rounds(num_bytes: int) -> int:
-    config = load_preset("nano").train
-    return max(1, round(num_bytes / (config.inner_steps * config.batch_size * config.seq_len)))
+def count_nano_rounds(corpus: Corpus, num_bytes: int) -> int:
+    """Return the rounds in which `nano` reads `num_bytes`. Its tokens are shorter than those of a large preset."""
+    config, train_config, _ = load_preset("nano")
+    text = TokenizedText(corpus.train_text, add_tokenizer(config, corpus.train_text).tokenizer)
+    round_tokens = train_config.inner_steps * train_config.batch_size * train_config.seq_len
+    return max(1, round(num_bytes / (round_tokens * text.bytes_per_token)))

@@ -10,11 +10,11 @@ from spikemesh.lm.train import DevicePlan
 
 
 def report_device_memory(report: Report, preset: str, *, micro_batch: int, target_bytes: float) -> None:
-    """Report the peak of a step on `micro_batch` x 512 bytes, with and without checkpointing, and its estimate."""
+    """Report the peak of a step on `micro_batch` x 512 tokens, with and without checkpointing, and its estimate."""
     config, train_config, _ = load_preset(preset, {"train.batch_size": micro_batch, "train.seq_len": 512})
     for name, checkpointing in (("memory", False), ("memory.checkpointing", True)):
         plan = DevicePlan(device="meta", precision="fp16", micro_batch=micro_batch, checkpointing=checkpointing)
         peak_bytes = count_peak_bytes(config, train_config, plan)
-        note = f"{micro_batch} x 512 bytes, plain torch; {plan}; not a real GPU"
+        note = f"{micro_batch} x 512 tokens, plain torch; {plan}; not a real GPU"
         report.at_most(name, peak_bytes, "bytes", target=target_bytes, note=note)
         report_estimate(report, name, peak_bytes, plan.estimate_bytes(config, train_config))

@@ -24,6 +24,7 @@ import torch
 
 from benchmarks.common.report import Report
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.presets import Preset, load_preset
@@ -36,7 +37,7 @@ from spikemesh.utils.files.scratch import get_temp_folder
 from tests.support.lone_node import open_lone_node, receive_foreign_update
 
 STEP_S = 0.9
-"""The estimated step of `1b` on a T4 at the target of 140 GB of memory traffic."""
+"""About the estimated time of a step of `1b` on a T4."""
 NUM_ROUNDS = 3
 MAX_ROUND_WAIT_S = 3.0
 MAX_REBASE_WAIT_S = 0.5
@@ -78,7 +79,7 @@ class SleepingTrainer(Trainer):
         self._hook = hook
         super().run(hook)
 
-    def _sleep(self, *_: object) -> float:
+    def _sleep(self, *_: object) -> StepReport:
         self._waited_s += time.perf_counter() - self._step_end_s
         inner_steps = self.train_config.inner_steps
         if self.learner.round_steps == inner_steps // 2:
@@ -91,7 +92,7 @@ class SleepingTrainer(Trainer):
         if self._hook.job is not None:  # The other steps would only make the benchmark longer.
             time.sleep(self._step_s)
         self._step_end_s = time.perf_counter()
-        return 1.0
+        return StepReport(loss=1.0, num_tokens=self.train_config.batch_size * self.train_config.seq_len)
 
     def _finish_measuring_round(self) -> None:
         if self.learner.step > self.train_config.inner_steps:  # Otherwise this is the first round.

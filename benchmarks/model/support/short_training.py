@@ -1,31 +1,53 @@
-"""Train one model in this process, without a swarm or an outer optimizer."""
+"""Train one model in this process on Python's standard library, without a swarm or an outer optimizer."""
 
 from __future__ import annotations
 
-import numpy as np
-import numpy.typing as npt
+from typing import NamedTuple
 
-from spikemesh.lm.data import Corpus, sample_batch
-from spikemesh.lm.model import SpikingLM
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.presets import Preset
+from spikemesh.lm.tokenizer.bpe import Tokens
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig
 
-CALIBRATION_BYTES = 2048
+CALIBRATION_TOKENS = 2048
 CALIBRATION_STEP = 1_000_000
 """Selects a batch that training does not read."""
 
 
-def sample_calibration_tokens(corpus: Corpus, config: TrainConfig, *, seed: int) -> npt.NDArray[np.int64]:
-    """Return training text [B, L] to pass to `initialize`."""
-    batch_size = CALIBRATION_BYTES // config.seq_len
-    rows = sample_batch(
-        corpus.train_text, seed=seed, step=CALIBRATION_STEP, batch_size=batch_size, seq_len=config.seq_len
-    )
-    return rows[:, :-1]
+class Task(NamedTuple):
+    """The result of `prepare_task`."""
+
+    config: ModelConfig
+    """The preset's model, with a tokenizer for the text."""
+    text: TokenizedText
+    """The training text."""
+    calibration: Tokens
+    """Training text [B, L] to pass to `initialize`."""
+    held_out: Tokens
+    """Sequences [B, L + 1] to pass to `evaluate_loss`."""
 
 
-def train(model: SpikingLM, corpus: Corpus, config: TrainConfig, *, seed: int) -> None:
+def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
+    """Learn the preset's tokenizer, and sample the sequences for calibration and about `held_out_bytes` for scoring."""
+    corpus = Corpus.standard_library()
+    config = add_tokenizer(preset.model, corpus.train_text)
+    seq_len = preset.train.seq_len
+
+    text = TokenizedText(corpus.train_text, config.tokenizer)
+    batch_size = CALIBRATION_TOKENS // seq_len
+    calibration = sample_batch(text, seed=seed, step=CALIBRATION_STEP, batch_size=batch_size, seq_len=seq_len)
+
+    held_out_text = TokenizedText(corpus.held_out_text, config.tokenizer)
+    num_sequences = held_out_bytes // held_out_text.estimate_bytes(seq_len)
+    held_out = take_eval_sequences(held_out_text, num_sequences=num_sequences, seq_len=seq_len)
+    return Task(config, text, calibration[:, :-1], held_out)
+
+
+def train(model: SpikingLM, text: TokenizedText, config: TrainConfig, *, seed: int) -> None:
     """Run the whole schedule of `config`. The batches depend only on `seed`, and frozen parameters do not change."""
     optimizer = AdamW(model, config)
-    runner = TBPTTRunner(corpus.train_text, config, seed=seed)
+    runner = TBPTTRunner(text, config, seed=seed)
     for step in range(config.num_steps):
         runner.train_step(model, optimizer, step, config.lr_at((step + 1) / config.num_steps))

@@ -7,6 +7,9 @@ online.
 
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
+
+A step costs the same for any tokens, so speeds and rounds are counted in tokens. The bytes per token convert them to
+amounts of text.
 """
 
 from __future__ import annotations
@@ -18,10 +21,12 @@ from importlib.resources import files
 from typing import Literal
 
 import msgspec
+import numpy as np
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
@@ -47,6 +52,9 @@ REBASE_COPY_S_PER_PARAMETER = 2e-9
 REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
 """The shortest time between two rebases. A rebase adds the other workers' updates to the weights in training."""
 
+PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 16384: 4.2}
+"""The mean size of a token in simple English prose, by the size of the vocabulary. A larger one gains little more."""
+
 STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "moment_bits"
 """The training options that change the work of a step. Others, such as the learning rate, leave its speed alone."""
 
@@ -62,6 +70,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
         data_gb: The text that all workers together train on. None trains for the preset's number of rounds.
         tokens_per_s: Each worker's measured training speed. None uses the estimate for a T4, if there is one.
+        bytes_per_token: The mean size of a token in the text. None assumes English prose.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
     """
@@ -70,6 +79,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     mbit: float
     data_gb: float | None = None
     tokens_per_s: float | None = None
+    bytes_per_token: float | None = None
     keep_gb: float
     restore_gb: float = 0.0
 
@@ -91,6 +101,10 @@ class Input(msgspec.Struct, frozen=True):
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a plan that depends on the training speed. An infinite duration never ends."""
 
+    tokens_per_s: float
+    """The speed of all workers together, including their waits."""
+    bytes_per_s: float
+    """The same speed in bytes of text."""
     busy_s: dict[Resource, float]
     """The time for which one round occupies each resource. The three work in parallel."""
     bottleneck: Resource
@@ -124,8 +138,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
-    text_bytes: int
+    num_tokens: int
     """What all workers together train on."""
+    text_bytes: int
+    """The size of the text of those tokens."""
     timing: Timing | None
     """None if the scenario gives no training speed, and the package has no estimate for this model."""
     inputs: tuple[Input, ...]
@@ -137,23 +153,31 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     config = preset.train
     num_workers = scenario.num_workers
     keep_gb = scenario.keep_gb
+    token_size = _find_token_size(preset, scenario)
     round_tokens = config.inner_steps * config.batch_size * config.seq_len
     num_rounds = config.num_rounds
     if scenario.data_gb is not None:
-        num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens))
+        num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens * token_size.value))
     num_updates = num_workers * num_rounds
 
     # Besides the initial weights, a new node needs the sum of the sealed updates, and each of the unsealed ones.
     unsealed_bytes = min(_estimate_unsealed_bytes(footprint), num_updates * footprint.update_bytes)
     backlog_bytes = footprint.estimate_snapshot_bytes(num_updates) + unsealed_bytes
 
-    inputs = _list_other_inputs(scenario, footprint)
+    inputs = (token_size, *_list_other_inputs(scenario, footprint))
     timing = None
     speed = _find_speed(preset, scenario)
     if speed is not None:
         inputs = (speed, *inputs)
-        steps_s = round_tokens / speed.value
-        timing = _estimate_timing(scenario, footprint, steps_s, num_rounds=num_rounds, backlog_bytes=backlog_bytes)
+        timing = _estimate_timing(
+            scenario,
+            footprint,
+            steps_s=round_tokens / speed.value,
+            round_tokens=round_tokens,
+            bytes_per_token=token_size.value,
+            num_rounds=num_rounds,
+            backlog_bytes=backlog_bytes,
+        )
 
     restore_bytes = footprint.estimate_restore_bytes(num_updates, scenario.restore_gb)
     follower = replace(footprint, state_bytes=None)
@@ -167,31 +191,49 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,
-        text_bytes=num_updates * round_tokens,
+        num_tokens=num_updates * round_tokens,
+        text_bytes=round(num_updates * round_tokens * token_size.value),
         timing=timing,
         inputs=inputs,
     )
 
 
+def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
+    """Return the user's bytes per token, or else interpolate those of prose for the preset's vocabulary."""
+    if scenario.bytes_per_token is not None:
+        return Input("token size", scenario.bytes_per_token, "bytes", "measured", "as given")
+    vocab_size = preset.model.vocab_size
+    known_sizes = np.log([*PROSE_BYTES_PER_TOKEN])
+    bytes_per_token = float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
+    return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")
+
+
 def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:
     """Return the user's measured speed, or else the estimate for a built-in preset whose steps do the same work."""
     if scenario.tokens_per_s is not None:
-        return Input("training speed", scenario.tokens_per_s, "bytes/s", "measured", "as given")
+        return Input("training speed", scenario.tokens_per_s, "tokens/s", "measured", "as given")
     # `python -m benchmarks gpu_step --commit` writes this file.
     t4_speeds = json.loads(files("spikemesh.lm.presets").joinpath("t4_speeds.json").read_bytes())
     for name, tokens_per_s in t4_speeds.items():
         known = load_preset(name)
         has_same_settings = all(getattr(known.train, key) == getattr(preset.train, key) for key in STEP_SETTINGS)
-        if known.model == preset.model and has_same_settings:
+        if known.model == preset.model.replace(merges="") and has_same_settings:
             note = "for a T4, from counted operations at assumed rates; a real one may be slower"
-            return Input("training speed", tokens_per_s, "bytes/s", "estimated", note)
+            return Input("training speed", tokens_per_s, "tokens/s", "estimated", note)
     return None
 
 
 def _estimate_timing(
-    scenario: Scenario, footprint: Footprint, steps_s: float, *, num_rounds: int, backlog_bytes: int
+    scenario: Scenario,
+    footprint: Footprint,
+    *,
+    steps_s: float,
+    round_tokens: int,
+    bytes_per_token: float,
+    num_rounds: int,
+    backlog_bytes: int,
 ) -> Timing:
-    """Estimate the durations of a run in which the training steps of one round take `steps_s`."""
+    """Estimate the durations of a run in which a worker's steps of one round take `steps_s` for `round_tokens`."""
     num_workers = scenario.num_workers
     num_parameters = footprint.num_parameters
     payload_bytes_per_s = scenario.mbit * 1e6 / 8 / (1 + PROTOCOL_OVERHEAD)
@@ -216,7 +258,10 @@ def _estimate_timing(
     reserved_bytes = max_delta_bytes(num_parameters) + _estimate_unsealed_bytes(footprint)
     num_fitting_updates = (footprint.get_budget_bytes(scenario.keep_gb) - reserved_bytes) / footprint.update_bytes
 
+    tokens_per_s = num_workers * round_tokens / round_s
     return Timing(
+        tokens_per_s=tokens_per_s,
+        bytes_per_s=tokens_per_s * bytes_per_token,
         busy_s=busy_s,
         bottleneck=bottleneck,
         round_s=round_s,

@@ -35,8 +35,7 @@ def test_step_uses_the_given_plan_and_a_small_model(monkeypatch: pytest.MonkeyPa
     compute_gradients = agreement._compute_gradients
 
     def record(model: SpikingLM, batch: Any, plan: DevicePlan) -> Any:
-        # The fused kernels round the byte embedding too, which would otherwise multiply their error.
-        assert torch.equal(model.embedding.bytes, model.embedding.bytes.bfloat16().float())
+        assert model.config.embedding_divisor > 1, "the step must have the narrow output layer of the preset"
         calls.append((plan, model.config.layout.num_parameters))
         return compute_gradients(model, batch, plan)
 
@@ -45,13 +44,6 @@ def test_step_uses_the_given_plan_and_a_small_model(monkeypatch: pytest.MonkeyPa
     config, train_config, _ = load_preset("10b")
     assert compare_with_cpu(config, train_config, plan).is_close
     assert plan in dict(calls) and max(size for _, size in calls) < 1e6
-
-
-def break_remainder(patch: pytest.MonkeyPatch) -> None:
-    def remainder(x: Tensor, n: int) -> Tensor:
-        return (x.float() if torch.is_autocast_enabled("cpu") else x).remainder(n).to(x.dtype)
-
-    patch.setattr(Tensor, "__mod__", remainder)
 
 
 def break_products(change: Callable[[Tensor, Tensor], Tensor]) -> Callable[[pytest.MonkeyPatch], None]:
@@ -81,10 +73,10 @@ def skip_first_adamw_step(patch: pytest.MonkeyPatch) -> None:
 
 
 FAULTS = {
-    "remainder in float32": (break_remainder, "embedding.ngrams"),
     "products lack a term": (break_products(lambda a, b: torch.bmm(a[:, :, 1:], b[:, 1:])), "gradient"),
     "products are a fifth too large": (break_products(lambda a, b: 1.2 * torch.bmm(a, b)), "gradient"),
     "products are NaN": (break_products(lambda a, b: torch.nan * torch.bmm(a, b)), "gradient"),
+    "zero gradient of the embedding": (lose_gradient("embedding.weight"), "embedding"),
     "zero gradient of a matrix": (lose_gradient("blocks.0.w_memory.weight"), "w_memory"),
     "zero gradient of one number": (lose_gradient("copy_head.gain"), "copy_head.gain"),
     "optimizer does nothing": (skip_first_adamw_step, "AdamW step"),

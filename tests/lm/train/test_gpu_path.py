@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes
-from spikemesh.lm.data import sample_batch
-from spikemesh.lm.data.documents import Bytes
+from benchmarks.model.support.gpu_speed import plan_for_t4
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.layers import compiled
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.model.blocks import Embedding
@@ -28,12 +28,12 @@ def without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
 
 
-def make_model(config: ModelConfig, text: Bytes) -> SpikingLM:
-    return initialize(config, sample_batch(text, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
+def make_model(config: ModelConfig, tokenized: TokenizedText) -> SpikingLM:
+    return initialize(config, sample_batch(tokenized, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
 
 
-def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[float, dict[str, Tensor]]:
-    batch = Batch(torch.from_numpy(sample_batch(text, seed=2, step=0, batch_size=4, seq_len=48)))
+def compute_gradient(model: SpikingLM, tokenized: TokenizedText, precision: str) -> tuple[float, dict[str, Tensor]]:
+    batch = Batch(torch.from_numpy(sample_batch(tokenized, seed=2, step=0, batch_size=4, seq_len=48)))
     loss, _, _ = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4)).backward(model, batch)
     return float(loss), {name: values.grad.flatten().clone() for name, values in model.named_parameters()}
 
@@ -43,11 +43,11 @@ def compute_gradient(model: SpikingLM, text: Bytes, precision: str) -> tuple[flo
 @pytest.mark.parametrize("changes", [{"fast_weight_heads": 0}, {"num_layers": 1}], ids=["deep", "fast_weights"])
 @pytest.mark.usefixtures("without_kernels")
 def test_half_precision_gradient_matches_fp32(
-    changes: dict[str, int], text: Bytes, precision: str, min_cosine: float
+    changes: dict[str, int], tokenized: TokenizedText, precision: str, min_cosine: float
 ) -> None:
     """Depth and fast weights are tested apart. Rounding can change which keys win, and later blocks amplify that."""
-    model = make_model(CONFIG.replace(**changes), text)
-    (loss, actual), (expected_loss, expected) = (compute_gradient(model, text, p) for p in (precision, "fp32"))
+    model = make_model(CONFIG.replace(**changes), tokenized)
+    (loss, actual), (expected_loss, expected) = (compute_gradient(model, tokenized, p) for p in (precision, "fp32"))
     assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
     for name, gradient in expected.items():
         if len(gradient) >= 128:
@@ -55,27 +55,29 @@ def test_half_precision_gradient_matches_fp32(
             assert float(actual[name].norm() / gradient.norm()) == pytest.approx(1, abs=0.15), name
 
 
-def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(text: Bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = make_model(CONFIG.replace(num_layers=1), text)
-    _, expected = compute_gradient(model, text, "fp32")
+def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(
+    tokenized: TokenizedText, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = make_model(CONFIG.replace(num_layers=1), tokenized)
+    _, expected = compute_gradient(model, tokenized, "fp32")
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
-    _, actual = compute_gradient(model, text, "fp32")
+    _, actual = compute_gradient(model, tokenized, "fp32")
     for name in ("blocks.0.w_in.weight", "blocks.0.conv.weight"):
         assert float((actual[name] - expected[name]).norm() / expected[name].norm()) < 0.01, name
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("without_kernels")
-def test_fp16_training_follows_fp32(text: Bytes) -> None:
-    model = make_model(CONFIG, text)
+def test_fp16_training_follows_fp32(tokenized: TokenizedText) -> None:
+    model = make_model(CONFIG, tokenized)
     initial = {name: values.clone() for name, values in model.state_dict().items()}
     losses = {}
     for precision in ("fp32", "fp16"):
         model.load_state_dict(initial)
         accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
-        runner = TBPTTRunner(text, TRAIN_CONFIG, seed=0, accumulator=accumulator)
+        runner = TBPTTRunner(tokenized, TRAIN_CONFIG, seed=0, accumulator=accumulator)
         optimizer = AdamW(model, TRAIN_CONFIG)
-        losses[precision] = [runner.train_step(model, optimizer, step, 0.01) for step in range(12)]
+        losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 
 
@@ -90,9 +92,7 @@ def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing
 def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """`meta` alone would accept this embedding lookup."""
     embed = Embedding.forward
-    monkeypatch.setattr(
-        Embedding, "forward", lambda self, tokens, length: embed(self, torch.zeros_like(tokens, device="cpu"), length)
-    )
+    monkeypatch.setattr(Embedding, "forward", lambda self, tokens: embed(self, torch.zeros_like(tokens, device="cpu")))
     with pytest.raises(RuntimeError, match="mixes the devices"):
         count_peak_bytes(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
 
@@ -109,7 +109,7 @@ def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
-    """The batch has the tokens of 8 x 512 bytes in shorter sequences, because each time step takes long on `meta`."""
+    """The batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
     config, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
     peak_bytes = count_peak_bytes(config, train_config, plan)
@@ -131,7 +131,9 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True)])
+@pytest.mark.parametrize(
+    ("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True), ("10b", True)]
+)
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
     config, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=16, checkpointing=checkpointing, fused=True)
@@ -142,12 +144,19 @@ def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpoint
 def test_10b_is_estimated_to_fit_13_gb() -> None:
     config, train_config, _ = load_preset("10b", {"train.seq_len": 512})
     assert DevicePlan(device="cuda", precision="fp16", micro_batch=1).estimate_bytes(config, train_config) < 13e9
+    config, train_config, _ = load_preset("10b")
+    plan = plan_for_t4(config, train_config)
+    assert plan.micro_batch >= 8 and plan.estimate_bytes(config, train_config) < 13e9
 
 
 @pytest.mark.parametrize("checkpointing", [False, True])
-@pytest.mark.parametrize("changes", [{"fast_weight_heads": 1}, {"gate": False}], ids=["gated", "plain"])
+@pytest.mark.parametrize(
+    "changes",
+    [{"fast_weight_heads": 1}, {"gate": False}, {"vocab_size": 2048, "embedding_divisor": 4}],
+    ids=["gated", "plain", "large vocabulary"],
+)
 def test_estimate_matches_the_activations_on_a_cpu(changes: dict[str, int], checkpointing: bool) -> None:
-    config = ModelConfig(d_model=256, d_ff=512, num_layers=3, density=1 / 16, ngram_rows=8).replace(**changes)
+    config = ModelConfig(d_model=256, d_ff=512, num_layers=3, density=1 / 16).replace(**changes)
     train_config = TrainConfig(batch_size=2, seq_len=256)
     plan = DevicePlan(micro_batch=2, checkpointing=checkpointing)
     model = SpikingLM(config)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import weakref
 from pathlib import Path
@@ -19,6 +20,7 @@ from tests.ui.cli.conftest import Run
 
 PRESET = """
 [model]
+vocab_size = 400
 d_model = 64
 d_ff = 128
 density = 0.25
@@ -40,10 +42,20 @@ def test_bench_reports_speed_memory_and_agreement(preset: str, run: Run) -> None
     options = "--device", "cpu", "--precision", "fp16", "--micro-batch", "2", "--steps", "2"
     args = "doctor", "--bench", "--preset", preset, *options
     code, out, _ = run(*args)
-    assert code == 0 and "cpu, fp16, micro-batch 2" in out and "bytes/s" in out and "are trainable" in out
+    assert (
+        code == 0
+        and "cpu, fp16, micro-batch 2" in out
+        and "tokens/s" in out
+        and "bytes/s" in out
+        and "are trainable" in out
+    )
     report = json.loads(run(*args, "--json")[1])
     speed = report["plain_speed"]
     assert report["ok"] and speed["bytes_per_s"] > 0 and speed["peak_bytes"] > speed["estimated_bytes"] > 0
+    bytes_per_token = report["tokenizer"]["bytes_per_token"]
+    assert bytes_per_token > 1.3 and speed["bytes_per_s"] == pytest.approx(bytes_per_token * speed["tokens_per_s"])
+    # An untrained model needs 8.6 bits for each of its 400 tokens, and the copy head saves a little.
+    assert 0.6 < speed["first_loss_bpb"] * bytes_per_token / math.log2(400) < 1.2
     assert report["plain_fp16"]["error"] > 0 and "plain_fp32" not in report
     assert report["versions"]["torch"] == torch.__version__
 

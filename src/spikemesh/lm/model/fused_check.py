@@ -12,7 +12,7 @@ Shapes: L tokens (time), B batch, N neurons.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache, partial
 from typing import NamedTuple
 

@@ -45,8 +45,14 @@ def plan(
     tokens_per_s: Annotated[
         float | None,
         _number_option(
-            help="A worker's speed in bytes/s, as `spikemesh doctor --bench` prints it. Default: an estimate for an "
+            help="A worker's speed in tokens/s, as `spikemesh doctor --bench` prints it. Default: an estimate for an "
             "NVIDIA T4, which exists only for `1b` and `10b`."
+        ),
+    ] = None,
+    bytes_per_token: Annotated[
+        float | None,
+        _number_option(
+            min=1, max=32, help="Mean size of a token in your text. Default: that of English prose, such as 4 for `1b`."
         ),
     ] = None,
     keep_gb: Annotated[
@@ -81,6 +87,7 @@ def plan(
         mbit=mbit,
         data_gb=data_gb,
         tokens_per_s=tokens_per_s,
+        bytes_per_token=bytes_per_token,
         keep_gb=keep_gb,
         restore_gb=restore_gb,
     )
@@ -125,10 +132,10 @@ def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
     yield "trainable parameters", f"{size.num_parameters:,}"
     yield "  synapses", f"{size.num_synapses:,}"
-    yield "  others", f"{size.num_other_parameters:,} (tables, convolutions, thresholds, leaks)"
+    yield "  others", f"{size.num_other_parameters:,} (embedding, convolutions, thresholds, leaks)"
     yield "model file", _format_by_weight_format(size.file_bytes)
     yield "generation memory", _format_by_weight_format(size.inference_bytes)
-    yield "operations per byte", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
+    yield "operations per token", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
 
 
 def _format_by_weight_format(sizes: Mapping[str, int]) -> str:
@@ -156,10 +163,13 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
-    yield "length", f"{format_bytes(plan.text_bytes)} of text (`init --rounds {plan.num_rounds}`)"
+    text = format_bytes(plan.text_bytes)
+    yield "length", f"{plan.num_tokens:,} tokens or {text} of text (`init --rounds {plan.num_rounds}`)"
     timing = plan.timing
     if timing is None:
         return
+    text_speed = f"{format_bytes(round(timing.bytes_per_s))}/s of text"
+    yield "speed of the swarm", f"{timing.tokens_per_s:,.0f} tokens/s ({text_speed})"
     days = timing.duration_s / 86_400
     yield "time to finish", f"{days:,.1f} days" if days >= 1 else format_duration(timing.duration_s)
     yield "round", format_duration(timing.round_s) if timing.round_s >= 1 else f"{timing.round_s:.2g} s"

@@ -31,6 +31,7 @@ from spikemesh.utils.hardware import detect_hardware, get_device_name
 from spikemesh.utils.units import format_bytes
 
 if TYPE_CHECKING:
+    from spikemesh.lm.data import TokenizedText
     from spikemesh.lm.train import DevicePlan
 
 
@@ -84,13 +85,16 @@ def run_benchmark(
         configs = load_preset(preset)
     report = _Report(as_json=as_json)
     report.add("preset", f"{preset}: {configs.model.layout.describe_size()}", preset)
-    report.show("batch", f"{configs.train.batch_size} x {configs.train.seq_len} bytes")
+    report.show("batch", f"{configs.train.batch_size} x {configs.train.seq_len} tokens")
     _report_machine(report)
     plans = {}
     with report.attempt("device"):
         plans = _choose_plans(report, configs, device, precision, micro_batch)
-    for kind, plan in plans.items():
-        _report_plan(report, kind, configs, plan, num_steps)
+    if plans:
+        with report.attempt("tokenizer"):
+            text = _load_text(report, configs)
+            for kind, plan in plans.items():
+                _report_plan(report, kind, configs, text, plan, num_steps)
     if as_json:
         print_json({"ok": not report.errors, **report.values})
     for error in report.errors:
@@ -100,7 +104,23 @@ def run_benchmark(
         raise SpikemeshError("a part of the benchmark failed. Please report the output above.")
 
 
-def _report_plan(report: _Report, kind: str, configs: Preset, plan: DevicePlan, num_steps: int) -> None:
+def _load_text(report: _Report, configs: Preset) -> TokenizedText:
+    """Return Python's standard library with the preset's tokenizer. Like `init`, learn it if the preset has none."""
+    from spikemesh.lm.create import add_tokenizer
+    from spikemesh.lm.data import Corpus, TokenizedText
+
+    source = Corpus.load(None).train_text
+    with show_progress(hidden=report.as_json) as progress:
+        tokenizer = add_tokenizer(configs.model, source, progress).tokenizer
+    text = TokenizedText(source, tokenizer)
+    description = f"{len(tokenizer):,} tokens, {text.bytes_per_token:.2f} bytes per token of Python's standard library"
+    report.add("tokenizer", description, {"num_tokens": len(tokenizer), "bytes_per_token": text.bytes_per_token})
+    return text
+
+
+def _report_plan(
+    report: _Report, kind: str, configs: Preset, text: TokenizedText, plan: DevicePlan, num_steps: int
+) -> None:
     from spikemesh.lm.layers.fused.check import without_triton
 
     # The plain layers would use Triton's neuron kernel if they could. Measure what a GPU without Triton runs.
@@ -111,7 +131,7 @@ def _report_plan(report: _Report, kind: str, configs: Preset, plan: DevicePlan, 
         if plan.device != "cpu" or plan.precision != "fp32":
             _compare_with_cpu(report, f"{kind} {plan.precision}", configs, plan)
         with report.attempt(f"{kind} speed"):
-            _measure_speed(report, kind, configs, plan, num_steps)
+            _measure_speed(report, kind, configs, text, plan, num_steps)
 
 
 def _report_machine(report: _Report) -> None:
@@ -181,14 +201,15 @@ def _compare_with_cpu(report: _Report, label: str, configs: Preset, plan: Device
         agreement.require_close(get_device_name(plan.device))
 
 
-def _measure_speed(report: _Report, kind: str, configs: Preset, plan: DevicePlan, num_steps: int) -> None:
-    from spikemesh.lm.data import Corpus
+def _measure_speed(
+    report: _Report, kind: str, configs: Preset, text: TokenizedText, plan: DevicePlan, num_steps: int
+) -> None:
     from spikemesh.lm.train.benchmark import measure_device
 
     with show_progress(hidden=report.as_json) as progress:
-        text = Corpus.load(None).train_text
         result = measure_device(configs.model, configs.train, text, plan, num_steps=num_steps, progress=progress)
-    report.add(f"{kind} speed", f"{result.bytes_per_s:,.0f} bytes/s ({result.plan})", result)
+    speed = f"{result.tokens_per_s:,.0f} tokens/s, {result.bytes_per_s:,.0f} bytes/s of text"
+    report.add(f"{kind} speed", f"{speed} ({result.plan})", result)
     scope = "the whole process; tensors were" if plan.device == "cpu" else "it was"
     estimate = f"{scope} estimated at {format_bytes(result.estimated_bytes)}"
     report.show("  peak memory", f"{format_bytes(result.peak_bytes)} ({estimate})")

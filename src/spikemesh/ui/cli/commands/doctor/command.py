@@ -88,9 +88,9 @@ def doctor(
     This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
     would prevent joining, the exit code is the one that `spikemesh join` would fail with.
 
-    With --bench, it trains a new model for a few steps on Python's standard library, and writes no files. A GPU does
-    so without and with the fused kernels. Unless it runs on the CPU in fp32, it also compares a small step with that
-    setting, and fails if they disagree.
+    With --bench, it learns a tokenizer from Python's standard library, trains a new model on that text for a few
+    steps, and writes no files. A GPU trains without and with the fused kernels. Unless it runs on the CPU in fp32, it
+    also compares a small step with that setting, and fails if they disagree.
 
     \b
     Examples:
