@@ -1,6 +1,6 @@
 """Measure how the loss of a swarm depends on the compression and the delay of its updates.
 
-All runs train on `dict-gcide`, in rounds of 22 steps of 1,024 bytes per volunteer. The parts are:
+All runs train on `dict-gcide`, with the batches and rounds of `nano`. The parts are:
 
     targets       the three runs that have targets; run this after changing the outer optimizer
     compression   four volunteers for 96 rounds at three top-k fractions, against DiLoCo and SparseLoCo
@@ -38,9 +38,12 @@ DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
 SPARSELOCO_RATES = (1.0, 1.6, 2.5, 4.0)
 
 PREVIOUS_LOSSES = {Run("swarm", rounds=LONG_ROUNDS): 1.176, Run("swarm", 16): 1.225}
-"""The losses of the outer optimizer that decision 041 replaced, which had error feedback and an update EMA."""
+"""The losses of the outer optimizer that decision 041 replaced, which had error feedback and an update EMA.
+
+The model read bytes at that time, and each step had 1,024 of them.
+"""
 NOISE_NATS = 0.01
-MAX_SPARSE_COST = 0.03
+MAX_SPARSE_COST = 0.035
 MAX_DELAY_COST_BITS = 0.015
 DELAY_METHODS: tuple[Method, ...] = ("swarm", "background", "late")
 DELAY_SEEDS = (0, 1)

@@ -28,11 +28,13 @@ MEASURED: dict[str, tuple[float, float]] = {
     "combine_trimmed_f32": (11.403, 30.253),
     "conv_backward": (10.090, 19.581),
     "conv_forward": (7.139, 12.130),
+    "copy_head_backward": (43630, 48497),
+    "copy_head_forward": (25788, 29367),
     "decode_sections": (14.844, 31.809),
     "encode_positions": (37.328, 47.977),
-    "runtime_float": (32528, 51702),
-    "runtime_int4": (31519, 51047),
-    "runtime_int8": (31197, 50332),
+    "runtime_float": (46390, 72127),
+    "runtime_int4": (39600, 63482),
+    "runtime_int8": (41522, 66347),
     "fast_weights_backward": (2426, 6095),
     "fast_weights_forward": (607, 1491),
     "accumulate": (38.808, 46.111),
@@ -50,8 +52,9 @@ MEASURED: dict[str, tuple[float, float]] = {
 
 - lif, conv: one neuron (or channel) and token. The `graded` cases are feature-major, and the others send binary spikes
 - fast_weights: one head and token
-- runtime: one token, with 128 channels, 512 gated hidden neurons, 8 groups, all tables, one fast-weight head and
-  the copy head
+- copy_head: one token, with a full window and a vocabulary of 1,024
+- runtime: one token, with a vocabulary of 1,024, 128 channels, 512 gated hidden neurons, 8 groups, one fast-weight
+  head and the copy head
 - select_largest: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input

@@ -16,6 +16,7 @@ import spikemesh
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker
+from spikemesh.notices import Code, Notice
 from tests import hang
 
 pytestmark = pytest.mark.long
@@ -50,3 +51,28 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
     finally:
         gc.enable()
     assert num_alive == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("vocab_size", "is_chinese", "code"),
+    [(600, False, Code.TOKENS_MEASURED), (600, True, Code.TOKENIZER_UNSUITED), (257, True, Code.TOKENS_MEASURED)],
+)
+def test_worker_counts_bytes_and_warns_of_text_that_the_tokenizer_does_not_suit(
+    tmp_path: Path, vocab_size: int, is_chinese: bool, code: Code
+) -> None:
+    chinese = tmp_path / "chinese.txt"
+    chinese.write_text("学而时习之不亦说乎" * 999, encoding="utf-8")
+    overrides = {"model.vocab_size": vocab_size}
+    run = spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, data=argparse.__file__, overrides=overrides)
+    events: list[Notice] = []
+    data = chinese if is_chinese else argparse.__file__
+    with spikemesh.join(run, data=data, seed=0, bind="127.0.0.1:0", on_event=events.append) as node:
+        node.wait(hang.HANG_S)
+
+    (event,) = (event for event in events if "bytes_per_token" in event.fields)
+    bytes_per_token = event.fields["bytes_per_token"]
+    assert event.code == code and (bytes_per_token == 1 if is_chinese else bytes_per_token > 2)
+    statistics = run.statistics()
+    dataset = statistics.dataset
+    assert dataset.num_trained_bytes / dataset.num_tokens == pytest.approx(bytes_per_token, rel=0.25)
+    assert statistics.worker.bytes_per_s / statistics.worker.tokens_per_s == pytest.approx(bytes_per_token, rel=0.25)

@@ -31,7 +31,7 @@ from spikemesh.diloco.rounds.participation import Activity, estimate_participati
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Corpus, Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
-from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
+from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
@@ -101,7 +101,7 @@ class TransformerWorker(LocalModel):
 
 
 def _compute_transformer_loss(model: nn.Module, sequences: npt.NDArray[np.int64]) -> Tensor:
-    tokens = torch.from_numpy(np.where(sequences == END_OF_TEXT, ord("\n"), sequences))  # It reads only bytes.
+    tokens = torch.from_numpy(sequences)
     return F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
 
 

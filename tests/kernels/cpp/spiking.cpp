@@ -199,7 +199,7 @@ enum Format : uint32_t { kFloat, kInt8, kInt4 };
 class ModelFile {
 public:
     // The tensors overlap, but the runtime requires room for all of them.
-    explicit ModelFile(Format format) : format_(format), data_(kWeights + kWidth * kVocabSize) {
+    explicit ModelFile(Format format) : format_(format), data_(kWeights + 3 * kWidth * kVocabSize) {
         std::fill(&data_[kScales], &data_[kLeaks], 0.02f);
         std::fill(&data_[kLeaks], &data_[kThresholds], -1.7f);
         std::fill(&data_[kThresholds], &data_[kWeights], 0.6f);

@@ -31,10 +31,14 @@ def test_loss_is_the_total_over_all_tokens_divided_by_their_bytes(text: Bytes) -
     assert evaluate_loss(model, sequences) == pytest.approx(-float(log_p.sum()) / num_bytes, rel=1e-5)
 
 
-def test_uniform_guess_costs_fewer_nats_per_byte_with_longer_tokens() -> None:
-    corpus = Corpus((), (Document("words.txt", b" the" * 4000),))
-    model = SpikingLM(FULL_CONFIG.replace(copy_length=0))  # Its matrices are zero.
-    assert held_out_loss(model, corpus) == pytest.approx(math.log(FULL_CONFIG.vocab_size) / 4, rel=0.01)
+@pytest.mark.parametrize("documents", [[b" the" * 1280, b"#" * 5120], [b"er"]], ids=["long and short tokens", "tiny"])
+def test_held_out_loss_gives_each_byte_the_same_weight(documents: list[bytes]) -> None:
+    """A uniform guess costs the same for each token. Equally long sequences would read mostly the long tokens."""
+    corpus = Corpus((), tuple(Document(str(number), text) for number, text in enumerate(documents)))
+    model = SpikingLM(FULL_CONFIG.replace(copy_length=0, num_layers=1))  # Its matrices are zero.
+    text = b"".join(documents)
+    expected = math.log(FULL_CONFIG.vocab_size) * len(FULL_CONFIG.tokenizer.encode(text)) / len(text)
+    assert held_out_loss(model, corpus) == pytest.approx(expected, rel=0.005)
 
 
 def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], text: Bytes) -> None:

@@ -131,3 +131,10 @@ def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
         task.cancel()
 
     run_in_virtual_time(scenario())
+
+
+def test_speed_is_given_in_bytes_only_if_the_loop_reports_them() -> None:
+    attached = make_statistics()
+    built_in = replace(attached, worker=replace(attached.worker, bytes_per_s=1340.0))
+    assert "512 tokens/s" in describe_progress(attached).text and "B/s" not in describe_progress(attached).text
+    assert "512 tokens/s" in describe_progress(built_in).text and "1.34 kB/s" in describe_progress(built_in).text

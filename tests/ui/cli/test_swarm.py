@@ -218,7 +218,7 @@ def test_corrupt_store_is_reported(
 
 def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path) -> None:
     preset = tmp_path / "preset.toml"
-    overrides = ("--set", "train.num_rounds=20")
+    overrides = ("--set", "train.num_rounds=20", "--set", "model.vocab_size=400")
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
@@ -252,6 +252,8 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
     assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
     assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
+    for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
+        assert trained["num_bytes"] > 1.2 * trained["num_tokens"]
     assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
     assert not [
         path for path in (tmp_path / "demo").glob("*/events.jsonl") if Code.OWN_UPDATE_WITHHELD in path.read_text()

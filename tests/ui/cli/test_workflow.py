@@ -15,6 +15,7 @@ from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
+TOKENS = ["model.vocab_size=400", "model.embedding_divisor=2"]
 PURE_LIF = [
     "model.max_event=1",
     "model.gate=false",
@@ -23,7 +24,7 @@ PURE_LIF = [
 ]
 
 
-@pytest.mark.parametrize("overrides", [[], PURE_LIF], ids=["default", "lif"])
+@pytest.mark.parametrize("overrides", [TOKENS, PURE_LIF], ids=["tokens", "lif"])
 def test_from_init_to_merging_and_generating(run: Run, text: Path, tmp_path: Path, overrides: list[str]) -> None:
     def run_ok(*arguments: str | Path) -> str:
         code, out, err = run(*arguments)

@@ -130,6 +130,7 @@ def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, t
     assert (metrics["spikemesh_sealer_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
     expected = nats_to_bits(status.worker.held_out_loss)
     assert metrics["spikemesh_loss_held_out_bits_per_byte"] == pytest.approx(expected)
+    assert 0 < metrics["spikemesh_train_text_bytes_per_second"] == status.worker.bytes_per_s
     assert 0 < metrics["spikemesh_train_spike_rate"] == status.worker.metrics["spike_rate"]
 
 

@@ -55,21 +55,23 @@ class TokenizedText:
 
     @cached_property
     def bytes_per_token(self) -> float:
-        """The mean size of a token in a fixed sample of the text, counting the end-of-text tokens between documents.
+        """The mean size of a token in a fixed sample of the text. Raise `DataError` if the text is empty."""
+        tokens = np.concatenate(self.encode_spaced_pieces(num_pieces=NUM_PROBES, piece_bytes=PROBE_BYTES))
+        return self.tokenizer.count_bytes(tokens) / len(tokens)
+
+    def encode_spaced_pieces(self, *, num_pieces: int, piece_bytes: int) -> list[Tokens]:
+        """Encode the pieces that `take_spaced_pieces` takes. The end-of-text token separates a piece's documents.
 
         Raises:
-            DataError: If the text is empty. Everything that reads the text needs this value, and so raises too.
+            DataError: If the text is empty.
         """
         if self.num_bytes == 0:
             raise DataError("there is no text to train or evaluate on.", hint="Use a larger dataset.")
-        num_bytes = 0
-        num_tokens = 0
-        for part in find_spaced_slices(self.num_bytes, NUM_PROBES, PROBE_BYTES):
-            probe = self._text[part]
-            num_bytes += len(probe)
-            num_tokens += sum(len(self.tokenizer.encode(bytes(document))) for document in probe.documents)
-            num_tokens += len(probe.documents) - 1
-        return num_bytes / num_tokens
+        pieces = []
+        for part in find_spaced_slices(self.num_bytes, num_pieces, piece_bytes):
+            first, *others = (self.tokenizer.encode(bytes(document)) for document in self._text[part].documents)
+            pieces.append(np.concatenate([first, *(np.append(END_OF_TEXT, tokens) for tokens in others)]))
+        return pieces
 
     def estimate_bytes(self, num_tokens: int) -> int:
         """Return the size that `num_tokens` tokens usually have, but at most that of the text."""

@@ -98,7 +98,8 @@ def compute_copy_head(
     weights = weight.unsqueeze(1).expand(num_steps, -1, batch_size).gather(1, match_lengths.long())
     strengths = weights * decay.unsqueeze(1) * is_in_document
     votes = strengths.new_zeros(logits.shape).scatter_add(2, voters.long().mT, strengths.mT)
-    return raise_logits(logits, votes, gain, damping)
+    # Converting half-precision logits here, instead of at each use, rounds their gradient only once.
+    return raise_logits(logits.to(votes.dtype), votes, gain, damping)
 
 
 def raise_logits(logits: Tensor, votes: Tensor, gain: Tensor, damping: Tensor) -> Tensor:
