@@ -1,5 +1,6 @@
 // What worker.js calls. JavaScript can pass only numbers, so this keeps the structs of spikemesh.h on the C side.
-// Each instance of the WebAssembly module holds one model, and is discarded with it.
+// Each instance of the WebAssembly module holds one model, and is discarded with it. The stack has only 64 KB, so
+// worker.js allocates the buffers for text and tokens.
 
 #include <stdlib.h>
 
@@ -19,16 +20,26 @@ EXPORT(open) const char *open_model(const void *file, size_t size) {
     return error;
 }
 
-EXPORT(reset) void reset(float temperature, uint64_t seed) {
-    sm_reset(model);
-    sampler = (sm_sampler){.temperature = temperature, .top_p = 1.0f, .random_state = seed};
+EXPORT(encode) size_t encode(const uint8_t *text, size_t size, uint16_t *tokens) {
+    return sm_encode(sm_get_tokenizer(model), text, size, tokens);
 }
 
-EXPORT(step) const float *step(int byte, bool is_generated) { return sm_step(model, (uint8_t)byte, is_generated); }
+EXPORT(decode) int decode(int token, uint8_t *bytes) { return sm_decode(sm_get_tokenizer(model), token, bytes); }
+
+// Starts a new text, and returns how many bytes of the prompt to read. The first sampled token begins with the others,
+// so they must stay in place until then.
+EXPORT(start) size_t start(const uint8_t *prompt, size_t size, float temperature, uint64_t seed) {
+    size_t split = sm_split_prompt(model, prompt, size);
+    sampler = (sm_sampler){
+        .temperature = temperature, .random_state = seed, .prefix = prompt + split, .prefix_size = size - split};
+    return split;
+}
+
+EXPORT(step) const float *step(int token, bool is_generated) { return sm_step(model, token, is_generated); }
 
 EXPORT(sample) int sample(void) { return sm_sample(model, &sampler); }
 
-EXPORT(getLoss) float get_loss(int byte) { return sm_loss(model, (uint8_t)byte); }
+EXPORT(getLoss) float get_loss(int token) { return sm_loss(model, token); }
 
 EXPORT(countOperations) double count_operations(void) { return sm_get_statistics(model).num_synaptic_operations; }
 

@@ -2,7 +2,7 @@
 "use strict";
 
 const SHIPPED_MODEL = "storybook.safetensors";
-const PACE_MS = 60; // between bytes, unless "Full speed" is on
+const PACE_MS = 60; // per byte, unless "Full speed" is on
 
 let wasm;
 let workerUrl;
@@ -55,14 +55,14 @@ async function play(worker, signal) {
   await call(worker, "start", { ...options, seed: $("seed").valueAsNumber });
   let shownMs = 0;
   while (!signal.aborted) {
-    const { steps, isDone, bytesPerSecond } = await call(worker, "advance");
+    const { steps, isDone, speed } = await call(worker, "advance");
     if (signal.aborted) return;
-    view.showSpeed(bytesPerSecond);
+    view.showSpeed(speed);
     for (const step of steps) {
       view.add(step);
       if (!step.isGenerated || $("full-speed").checked) continue;
       view.showLatest();
-      await sleep(shownMs + PACE_MS - performance.now());
+      await sleep(shownMs + PACE_MS * step.bytes.length - performance.now());
       if (signal.aborted) return;
       shownMs = performance.now();
     }

@@ -1,12 +1,17 @@
 // Shows the text, its spikes and the figures. A model's output is hostile, so it only ever becomes text nodes.
 "use strict";
 
-const COLUMN_PX = 9; // the width of one byte in the raster
+// In the raster, a token's column is as wide as its label, up to a limit.
+const CHARACTER_PX = 7.5;
+const MAX_LABEL_CHARACTERS = 14;
+const PADDING_PX = 2; // on each side of a label
+const GAP_PX = 2; // between two columns
 // Control characters, and those that are invisible or change the direction of the text.
 const UNPRINTABLE = /(?![\t\n\r])[\p{Cc}\p{Cf}]/gu;
 
 const $ = (id) => document.getElementById(id);
 const formatCount = (count) => Number(count.toPrecision(3)).toLocaleString("en");
+const formatSpeed = (speed) => (Number.isFinite(speed) ? formatCount(speed) : "–");
 const formatPercent = (fraction) => `${(100 * fraction).toFixed(1)} %`;
 
 class View {
@@ -30,49 +35,76 @@ class View {
     const numShown = [...counts].join(" or ");
     const layers = this.rows.length < model.numLayers ? `${this.rows.length} of ${model.numLayers}` : model.numLayers;
     $("shown").textContent = `You see ${numShown} neurons from each of ${layers} layers, and their firing rates.`;
-    this.showSpeed(NaN);
+    this.showSpeed({});
   }
 
+  // A token may end within a character, which then appears with the token that completes it.
+  decode(bytes) {
+    return this.decoder.decode(bytes, { stream: true }).replace(UNPRINTABLE, "\ufffd");
+  }
+
+  // Appends one span per token. The first generated token may begin with the end of the prompt.
   add(step) {
-    const character = this.decoder.decode(Uint8Array.of(step.byte), { stream: true }).replace(UNPRINTABLE, "\ufffd");
+    const promptPart = document.createElement("span");
+    promptPart.className = "prompt";
+    promptPart.textContent = this.decode(step.bytes.subarray(0, step.numPromptBytes));
     const span = document.createElement("span");
-    span.textContent = character;
-    span.classList.toggle("prompt", !step.isGenerated);
+    span.append(promptPart, this.decode(step.bytes.subarray(step.numPromptBytes)));
+    span.classList.toggle("generated", step.isGenerated);
     $("text").append(span);
-    this.steps.push({ ...step, character, span });
+    const label = step.bytes.length ? span.textContent.replaceAll("\n", "↵") || "…" : "¶";
+    const width = CHARACTER_PX * Math.min(label.length, MAX_LABEL_CHARACTERS) + 2 * PADDING_PX;
+    this.steps.push({ ...step, label, width, span });
   }
 
-  showSpeed(bytesPerSecond) {
-    $("speed").textContent = Number.isFinite(bytesPerSecond) ? formatCount(bytesPerSecond) : "–";
+  showSpeed({ bytesPerSecond, tokensPerSecond }) {
+    $("speed").textContent = formatSpeed(bytesPerSecond);
+    $("token-speed").textContent = formatSpeed(tokensPerSecond);
   }
 
   showLatest() {
     const latest = this.steps.at(-1);
-    $("operations").textContent = formatCount(latest.operationsPerByte);
-    $("rate").textContent = formatPercent(latest.eventsPerByte / this.model.numNeurons);
+    $("operations").textContent = formatCount(latest.operationsPerToken);
+    $("rate").textContent = formatPercent(latest.eventsPerToken / this.model.numNeurons);
     this.rows.forEach((row, i) => (row.querySelector(".rate").textContent = formatPercent(latest.layerRates[i])));
     $("position").max = this.steps.length;
     $("position").value = this.steps.length;
     this.showPosition();
   }
 
-  // Draws the raster, and scrolls the text to the bytes that it shows.
+  // Draws the raster, and scrolls the text to the tokens that it shows.
   showPosition() {
     this.draw();
     const last = this.steps[$("position").valueAsNumber - 1]?.span;
     if (last) $("text").scrollTop = last.offsetTop + 1.5 * last.offsetHeight - $("text").clientHeight;
   }
 
-  // Draws the bytes that end at the slider's position, and marks them in the text.
+  // Draws the tokens that end at the slider's position, and marks them in the text.
   draw() {
-    const numColumns = Math.floor($("bytes").clientWidth / COLUMN_PX);
-    $("position").min = Math.min(numColumns, this.steps.length);
-    const first = Math.max(0, $("position").valueAsNumber - numColumns);
-    const steps = this.steps.slice(first, first + numColumns);
-    this.steps.forEach((step, i) => step.span.classList.toggle("in-raster", i >= first && i < first + numColumns));
-    drawBytes($("bytes"), steps);
+    const width = $("tokens").clientWidth;
+    $("position").min = countFitting(this.steps, width);
+    const end = $("position").valueAsNumber;
+    const first = end - countFitting(this.steps.slice(0, end).reverse(), width);
+    const steps = this.steps.slice(first, end);
+    this.steps.forEach((step, i) => step.span.classList.toggle("in-raster", i >= first && i < end));
+    let left = 0;
+    for (const step of steps) {
+      step.left = left;
+      left += step.width + GAP_PX;
+    }
+    drawLabels($("tokens"), steps);
     this.rows.forEach((row, layer) => drawSpikes(row.querySelector("canvas"), steps, layer));
   }
+}
+
+// Returns how many of the first steps have room for their columns.
+function countFitting(steps, width) {
+  let usedWidth = 0;
+  for (const [count, step] of steps.entries()) {
+    usedWidth += step.width + GAP_PX;
+    if (usedWidth > width) return count;
+  }
+  return steps.length;
 }
 
 // Clears a canvas, and returns a context that draws in CSS pixels, with the canvas's color and font.
@@ -87,28 +119,30 @@ function beginDrawing(canvas) {
   return context;
 }
 
-function drawBytes(canvas, steps) {
+function drawLabels(canvas, steps) {
   const context = beginDrawing(canvas);
+  const height = canvas.clientHeight;
   context.textAlign = "center";
   context.textBaseline = "middle";
-  steps.forEach((step, column) => {
-    const symbol = step.character.replace("\n", "¶") || "·"; // A character of several bytes appears at its last.
-    context.fillText(symbol, (column + 0.5) * COLUMN_PX, canvas.clientHeight / 2, 2 * COLUMN_PX);
-  });
+  for (const { label, left, width } of steps) {
+    context.globalAlpha = 0.09;
+    context.fillRect(left, 3, width, height - 6);
+    context.globalAlpha = 1;
+    context.fillText(label, left + width / 2, height / 2, width);
+  }
 }
 
 function drawSpikes(canvas, steps, layer) {
   const context = beginDrawing(canvas);
   const height = canvas.clientHeight;
-  steps.forEach((step, column) => {
-    const events = step.events[layer];
-    const rowHeight = height / events.length;
-    // A faint stripe for each word leads the eye from the text down through the layers.
+  for (const { events, left, width } of steps) {
+    const rowHeight = height / events[layer].length;
+    // A faint stripe for each token leads the eye from its label down through the layers.
     context.globalAlpha = 0.06;
-    if (!/\s/.test(step.character)) context.fillRect(column * COLUMN_PX, 0, COLUMN_PX, height);
-    events.forEach((size, neuron) => {
+    context.fillRect(left, 0, width, height);
+    events[layer].forEach((size, neuron) => {
       context.globalAlpha = Math.min(1, 0.35 + 0.15 * size);
-      if (size) context.fillRect(column * COLUMN_PX + 2, neuron * rowHeight, COLUMN_PX - 4, rowHeight);
+      if (size) context.fillRect(left + PADDING_PX, neuron * rowHeight, width - 2 * PADDING_PX, rowHeight);
     });
-  });
+  }
 }

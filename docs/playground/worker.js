@@ -1,15 +1,19 @@
 // Runs one model in a Web Worker. `call` in playground.js calls the functions open, start and advance.
 "use strict";
 
+const END_OF_TEXT = 256;
+const MAX_TOKEN_BYTES = 32;
+const MAX_PROMPT_BYTES = 4000; // The page allows 1,000 characters.
 const MAX_FILE_BYTES = 2e9;
 const MAX_LAYERS_SHOWN = 12;
 const MAX_NEURONS_SHOWN = 16;
 const SLICE_MS = 50;
-// The text ends with the first sentence that is complete after MIN_BYTES.
+// The text ends with the first sentence that is complete after MIN_BYTES, unless the model ends it earlier.
 const MIN_BYTES = 500;
 const MAX_BYTES = 800;
 
 let runtime; // the functions of exports.c
+let buffers; // addresses in the runtime's memory
 let shownLayers;
 let text;
 
@@ -51,6 +55,11 @@ async function copyFile(file) {
 // Loads a model file, and describes its layers.
 async function open({ wasm, file }) {
   runtime = (await WebAssembly.instantiate(wasm)).instance.exports;
+  buffers = {
+    prompt: runtime.allocate(MAX_PROMPT_BYTES),
+    tokens: runtime.allocate(Uint16Array.BYTES_PER_ELEMENT * MAX_PROMPT_BYTES),
+    tokenBytes: runtime.allocate(MAX_TOKEN_BYTES),
+  };
   const error = runtime.open(await copyFile(file), file.size);
   if (error) {
     const bytes = new Uint8Array(runtime.memory.buffer, error, 256);
@@ -63,32 +72,57 @@ async function open({ wasm, file }) {
   return { shownLayers, numLayers: runtime.countLayers(), numNeurons: sumOverLayers(runtime.countNeurons) };
 }
 
-// Begins a new text. An empty prompt stands for a newline, as in `spikemesh generate`.
+// Begins a new text. The prompt may end within a token, so the runtime holds its last bytes back for the first sample.
 function start({ prompt, temperature, seed }) {
-  runtime.reset(temperature, BigInt(seed));
-  text = { prompt: new TextEncoder().encode(prompt || "\n"), numSteps: 0, numGenerated: 0, generatingMs: 0 };
+  const promptBytes = new Uint8Array(runtime.memory.buffer, buffers.prompt, MAX_PROMPT_BYTES);
+  const size = new TextEncoder().encodeInto(prompt, promptBytes).written;
+  const split = runtime.start(buffers.prompt, size, temperature, BigInt(seed));
+  const numTokens = runtime.encode(buffers.prompt, split, buffers.tokens);
+  text = {
+    promptTokens: [END_OF_TEXT, ...new Uint16Array(runtime.memory.buffer, buffers.tokens, numTokens)],
+    numHeldBytes: size - split,
+    numSteps: 0,
+    numGeneratedBytes: 0,
+    generatingMs: 0,
+  };
 }
 
-// Reads the next byte of the prompt, or else samples one. Returns it with the spikes that it has caused.
+function decode(token) {
+  const size = runtime.decode(token, buffers.tokenBytes);
+  return new Uint8Array(runtime.memory.buffer, buffers.tokenBytes, size).slice();
+}
+
+// Reads the next token of the prompt, or else samples one. Returns its bytes with the spikes that it has caused, or
+// null if the model ends the text.
 function takeStep() {
   const startMs = performance.now();
-  const isGenerated = text.numSteps >= text.prompt.length;
-  const byte = isGenerated ? runtime.sample() : text.prompt[text.numSteps];
-  runtime.step(byte, isGenerated);
+  const isGenerated = text.numSteps >= text.promptTokens.length;
+  const token = isGenerated ? runtime.sample() : text.promptTokens[text.numSteps];
+  if (isGenerated && token === END_OF_TEXT) return null;
+  runtime.step(token, isGenerated);
   text.numSteps++;
+  const bytes = decode(token);
+  const numPromptBytes = isGenerated ? text.numHeldBytes : bytes.length;
   if (isGenerated) {
-    text.numGenerated++;
+    text.numHeldBytes = 0;
+    text.numGeneratedBytes += bytes.length - numPromptBytes;
     text.generatingMs += performance.now() - startMs;
   }
   return {
-    byte,
+    bytes,
+    numPromptBytes,
     isGenerated,
     events: shownLayers.map((layer) => layer.neurons.map((neuron) => runtime.getEvent(layer.index, neuron))),
     // These are means over the text so far.
     layerRates: shownLayers.map((layer) => runtime.countEvents(layer.index) / layer.numNeurons / text.numSteps),
-    eventsPerByte: sumOverLayers(runtime.countEvents) / text.numSteps,
-    operationsPerByte: runtime.countOperations() / text.numSteps,
+    eventsPerToken: sumOverLayers(runtime.countEvents) / text.numSteps,
+    operationsPerToken: runtime.countOperations() / text.numSteps,
   };
+}
+
+function isLongEnough(step) {
+  const endsSentence = ".!?".includes(String.fromCharCode(step.bytes.at(-1)));
+  return text.numGeneratedBytes >= (endsSentence ? MIN_BYTES : MAX_BYTES);
 }
 
 // Runs at full speed for a moment. The page decides how fast to show the steps, and stops by not asking for more.
@@ -98,9 +132,11 @@ function advance() {
   let isDone;
   do {
     const step = takeStep();
-    steps.push(step);
-    const endsSentence = ".!?".includes(String.fromCharCode(step.byte));
-    isDone = text.numGenerated >= (endsSentence ? MIN_BYTES : MAX_BYTES);
+    if (step) steps.push(step);
+    isDone = !step || isLongEnough(step);
   } while (!isDone && performance.now() < endMs);
-  return { steps, isDone, bytesPerSecond: (1000 * text.numGenerated) / text.generatingMs };
+  const seconds = text.generatingMs / 1000;
+  const numGeneratedTokens = text.numSteps - text.promptTokens.length;
+  const speed = { bytesPerSecond: text.numGeneratedBytes / seconds, tokensPerSecond: numGeneratedTokens / seconds };
+  return { steps, isDone, speed };
 }

@@ -11,7 +11,9 @@ import pytest
 from spikemesh.lm.inference import Runtime
 from spikemesh.lm.model import read_model_file
 from spikemesh.lm.model.runtime_index import build_index
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from tests.kernels.driver import require_commands
+from tests.lm.inference.handmade import TOKENIZER
 from tests.lm.inference.reference import assert_runtime_matches_torch
 from tests.runtime.models import BASE
 from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
@@ -20,7 +22,7 @@ pytestmark = pytest.mark.long
 
 Command = list[str | Path]
 
-TEXT = "Once upon a time, in 1812,\nZoë saw 3 € upon a time-worn stair. ".encode() * 3
+TEXT = "Once upon a time, in 1812,\nZoë saw 3 € upon a time-worn stair. ".encode() * 3 + b"The ti"
 OTHER_TARGETS = ["clang", "aarch64", "arm32"]
 
 
@@ -42,7 +44,7 @@ def sample(
 
 
 def compute_logit_bits(driver: Command, model: Path, text: bytes) -> np.ndarray:
-    logits = np.frombuffer(run([*driver, model, "logits"], text), np.float32).reshape(len(text), 256)
+    logits = np.frombuffer(run([*driver, model, "logits"], text), np.float32)
     assert np.isfinite(logits).all()
     return logits.view(np.uint32)
 
@@ -50,23 +52,26 @@ def compute_logit_bits(driver: Command, model: Path, text: bytes) -> np.ndarray:
 def test_driver_agrees_with_python_and_so_with_torch(driver: Command, models: dict[str, Path]) -> None:
     for name, model in models.items():
         session = Runtime(read_model_file(model)).new_session()
-        expected = np.stack([session.step(byte) for byte in TEXT]).view(np.uint32)
+        tokens = session.config.tokenizer.encode(TEXT)
+        session.step(END_OF_TEXT)
+        expected = np.concatenate([session.step(token) for token in tokens]).view(np.uint32)
         np.testing.assert_array_equal(compute_logit_bits(driver, model, TEXT), expected, err_msg=name)
         assert_runtime_matches_torch(read_model_file(model), TEXT[:20])
         session.reset()
-        session.feed(b"\n")
-        assert float(run([*driver, model, "loss"], TEXT)) == pytest.approx(session.score(TEXT))
+        session.step(END_OF_TEXT)
+        assert float(run([*driver, model, "loss"], TEXT)) == session.score(tokens)
 
 
 @pytest.mark.parametrize("target", OTHER_TARGETS)
-def test_every_target_gives_the_same_logits_and_text(
+def test_every_target_gives_the_same_logits_loss_and_text(
     target: str, driver: Command, models: dict[str, Path], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     other = build(target, tmp_path_factory)
     for name, model in models.items():
-        text = TEXT * 25 if name == "groups.int8" else TEXT  # One text is longer than the copy head's window.
+        text = TEXT * 10 if name == "groups.int8" else TEXT  # One text is longer than the copy head's window.
         expected = compute_logit_bits(driver, model, text)
         np.testing.assert_array_equal(compute_logit_bits(other, model, text), expected, err_msg=name)
+        assert run([*other, model, "loss"], TEXT) == run([*driver, model, "loss"], TEXT), name
         options = {"temperature": 0.9, "top_k": 100, "top_p": 0.95, "seed": 2**63 + 1}
         assert sample(other, model, **options) == sample(driver, model, **options), name
 
@@ -89,13 +94,34 @@ def test_blocks_cannot_share_tensors_to_take_more_memory(driver: Command, tmp_pa
         run([*driver, path, "logits"])
 
 
+@pytest.mark.parametrize(
+    "merges",
+    [
+        [(257, 97)],
+        [(97, 258), (97, 97)],
+        [(97, END_OF_TEXT)],
+        [(97, 97), *((token, token) for token in range(257, 262))],
+    ],
+    ids=["itself", "a later token", "the end-of-text token", "64 bytes"],
+)
+def test_merges_that_cannot_be_decoded_are_refused(
+    merges: list[tuple[int, int]], driver: Command, models: dict[str, Path], tmp_path: Path
+) -> None:
+    contents = models["odd.int8"].read_bytes()
+    words = np.array([left << 16 | right for left, right in merges], "<u4").tobytes()
+    path = tmp_path / "model.safetensors"
+    path.write_bytes(contents.replace(TOKENIZER.packed_merges[: len(merges)].tobytes(), words, 1))
+    with pytest.raises(RuntimeError, match="tokenizer is damaged"):
+        run([*driver, path, "logits"])
+
+
 @pytest.mark.parametrize("top_p", [0, -1, 2, float("nan")])
-def test_top_p_out_of_range_keeps_all_bytes(top_p: float, driver: Command, models: dict[str, Path]) -> None:
+def test_top_p_out_of_range_keeps_all_tokens(top_p: float, driver: Command, models: dict[str, Path]) -> None:
     model = models["groups.int8"]
     assert sample(driver, model, temperature=1, top_p=top_p) == sample(driver, model, temperature=1)
 
 
-def test_smallest_random_number_picks_no_impossible_byte(driver: Command, models: dict[str, Path]) -> None:
-    model = models["groups.int8"]
+def test_smallest_random_number_picks_no_impossible_token(driver: Command, models: dict[str, Path]) -> None:
+    model = models["wide.int8"]
     seed = 2**64 - 0x9E3779B97F4A7C15  # SplitMix64 then starts with 0.
     assert sample(driver, model, temperature=1e-9, seed=seed)[0] == sample(driver, model, temperature=0)[0]

@@ -49,15 +49,16 @@ def test_guide_agrees_with_the_example(program: Path, models: dict[str, Path], t
     (tmp_path / "model.inc").write_text(",".join(map(str, model.read_bytes())))
     sources = [tmp_path / "main.c", RUNTIME / "spikemesh.c"]
     run(["cc", "-std=c11", *WARNINGS, "-I", RUNTIME, *sources, "-lm", "-o", tmp_path / "main"])
-    expected = run([program, model, "Once upon a time", "100", "1"]).removesuffix(b"\n")
-    assert (b"Once upon a time" + run([tmp_path / "main"])).startswith(expected)
+    expected = run([program, model, "Once upon a ti", "100", "1"]).removesuffix(b"\n")
+    assert run([tmp_path / "main"]).startswith(expected)
 
 
-def test_text_equals_that_of_python(program: Path, models: dict[str, Path]) -> None:
-    model = models["groups.int8"]
-    for seed in range(10):
-        output = run([program, model, "Zoë saw", "40", str(seed)]).decode()
-        assert output == "Zoë saw" + spikemesh.generate(model, "Zoë saw", num_bytes=40, seed=seed) + "\n"
+@pytest.mark.parametrize("prompt", ["", "Zoë saw", "Zoë saw ", "Once upon a ti"])
+@pytest.mark.parametrize("name", ["groups.int8", "binary.float"])
+def test_text_equals_that_of_python(program: Path, models: dict[str, Path], name: str, prompt: str) -> None:
+    for seed, num_bytes in enumerate([0, 1, 2, 40, 41, 42, 2000]):  # The model ends the longest text itself.
+        output = run([program, models[name], prompt, str(num_bytes), str(seed)]).decode()
+        assert output == prompt + spikemesh.generate(models[name], prompt, num_bytes=num_bytes, seed=seed) + "\n"
 
 
 def test_unusable_file_is_explained(program: Path, models: dict[str, Path], tmp_path: Path) -> None:

@@ -17,11 +17,9 @@ BUGS = {
     "no bounds check": ("num_bytes <= loader->size - offset", "true", "heap-buffer-overflow"),
     "off by one": ("num_bytes <= loader->size - offset", "num_bytes <= loader->size - offset + 1", "buffer-overflow"),
     "unchecked shuffle": ("neurons->shuffle[i] < (uint32_t)size", "true", "AddressSanitizer"),
-    "strip beyond the file": (
-        "end + (uint64_t)num_beyond <= loader->size",
-        "end + (uint64_t)num_beyond > 0",
-        "AddressSanitizer",
-    ),
+    "strip before the file": ("rows - loader->tensors >= STRIP_BYTES", "true", "heap-buffer-overflow"),
+    "unchecked merges": ("is_valid && tokenizer->order[i]", "tokenizer->order[i]", "stack-"),
+    "unchecked order": ("tokenizer->order[i] < (uint32_t)num_merges", "true", "AddressSanitizer"),
     "NaN to integer": ("x = x > low ? x : low;", "if (x != x) return x;\nx = x > low ? x : low;", "nan is outside"),
     "leak after an error": ("sm_close(loader.model);", "", "heap.num_blocks == 0"),
 }

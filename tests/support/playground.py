@@ -61,14 +61,18 @@ def open_idle_worker(page: Page, url: str) -> Worker:
 
 
 def score_in_worker(worker: Worker, document: bytes) -> float:
-    """Return a document's total loss in nats. Its first byte is predicted from a newline, as in `score_documents`."""
+    """Return a document's total loss in nats, as `score_documents` does."""
     script = """bytes => {
-        runtime.reset(0, 0n);
-        runtime.step(10, false);
+        const text = runtime.allocate(bytes.length);
+        const tokens = runtime.allocate(2 * bytes.length);
+        new Uint8Array(runtime.memory.buffer).set(bytes, text);
+        const numTokens = runtime.encode(text, bytes.length, tokens);
+        runtime.start(text, 0, 0, 0n);
+        runtime.step(END_OF_TEXT, false);
         let total = 0;
-        for (const byte of bytes) {
-            total += runtime.getLoss(byte);
-            runtime.step(byte, false);
+        for (const token of new Uint16Array(runtime.memory.buffer, tokens, numTokens)) {
+            total += runtime.getLoss(token);
+            runtime.step(token, false);
         }
         return total;
     }"""

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from spikemesh.lm.inference import Runtime
+from spikemesh.lm.inference.runtime import Sampler
 from spikemesh.lm.layers import LIF
 from spikemesh.lm.layers.functional import lif_step
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM
@@ -70,6 +71,17 @@ def _replay(name: str, levels: Tensor, neurons: LIF, inputs: tuple[Tensor, Tenso
         assert ((smallest <= event) & (event <= largest)).all(), f"{name} sent a wrong event at token {position}"
         v = (beta * v + x) * (event == 0)
     return events, v
+
+
+def generate_greedily(weights: ModelWeights, prompt: Sequence[int], *, num_tokens: int) -> list[int]:
+    """Do with the runtime what `generate_in_torch` does."""
+    session = Runtime(weights).new_session()
+    session.feed(prompt)
+    generated: list[int] = []
+    while len(generated) < num_tokens and (token := session.sample(Sampler(temperature=0))) != END_OF_TEXT:
+        session.step(token, generated=True)
+        generated.append(token)
+    return generated
 
 
 @torch.no_grad()

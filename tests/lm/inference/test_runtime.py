@@ -21,23 +21,30 @@ from spikemesh.lm.inference import Runtime, generate, score_documents
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
+from spikemesh.lm.model.layout import EMBEDDING
 from spikemesh.lm.model.quantization import QuantizedTensor, WeightFormat
 from spikemesh.lm.model.runtime_file import build_runtime_file
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_session_bytes
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import AdamW, TrainConfig, evaluate_loss
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED, using
-from tests.lm.inference.reference import assert_runtime_matches_torch, generate_in_torch, make_random_weights
+from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES, make_constant_model
+from tests.lm.inference.reference import (
+    assert_runtime_matches_torch,
+    generate_greedily,
+    generate_in_torch,
+    make_random_weights,
+)
 from tests.lm.train.reference import train_step
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 
 FORMATS: tuple[WeightFormat, ...] = ("float", "int8", "int4")
 
-FULL = {"column_embedding": True, "fast_weight_heads": 2}
-NO_TABLES = {"ngram_order": 1, "word_embedding": False}
-PURE_LIF = {"max_event": 1, "gate": False, "norm": False, "copy_length": 0, **NO_TABLES}
+FULL = {"fast_weight_heads": 2, "embedding_divisor": 2, **WITH_MERGES}
+PURE_LIF = {"max_event": 1, "gate": False, "norm": False, "copy_length": 0}
 VARIANTS: dict[str, dict[str, Any]] = {
     "default": {},
     "full": FULL,
@@ -48,15 +55,15 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "no-gate": {"gate": False, **FULL},
     "no-norm": {"norm": False, **FULL},
     "one-tap": {"conv_size": 1},
-    "long-contexts": {"conv_size": 32, "ngram_order": 32},
-    "no-tables": NO_TABLES,
+    "long-contexts": {"conv_size": 32, "copy_length": 255},
+    "narrow-embedding": {"embedding_divisor": 3},
     "dense-odd-sizes": {"density": 1.0, "d_model": 157, "d_ff": 139, "fast_weight_heads": 3},
     "sparsest": {"density": 0.03125, "d_model": 96, "d_ff": 32},
 }
 
 
 def make_config(**changes: Any) -> ModelConfig:
-    small = {"d_model": 48, "d_ff": 68, "num_layers": 2, "ngram_rows": 50, "ngram_dim": 12, "shuffle_seed": 7}
+    small = {"d_model": 48, "d_ff": 68, "num_layers": 2, "shuffle_seed": 7}
     return ModelConfig(**small | changes)
 
 
@@ -83,13 +90,13 @@ def test_instruction_sets_are_bit_identical(variant: str, weight_format: WeightF
         with using(name):
             session = runtime.new_session()
         logits = b"".join(session.step(byte).tobytes() for byte in TEXT[:100].tobytes())
-        results.add((logits, session.score(b"import"), generate(session, b" ", num_bytes=20)))
+        results.add((logits, session.score(TEXT[100:110]), generate(session, b" ti", num_bytes=20)))
     assert len(results) == 1
 
 
 def test_long_text_matches_torch() -> None:
     """The text spans several chunks of the torch copy head."""
-    assert_runtime_matches_torch(make_random_weights(make_config(num_layers=1, **FULL)), TEXT[:600].tobytes())
+    assert_runtime_matches_torch(make_random_weights(make_config(num_layers=1, **FULL)), TEXT[:700].tobytes())
 
 
 def test_copy_head_forgets_text_beyond_its_window() -> None:
@@ -97,14 +104,16 @@ def test_copy_head_forgets_text_beyond_its_window() -> None:
     weights.tensors["head.w_out.weight"][:] = 0  # Only the copy head is left in the logits.
     weights.tensors["copy_head.decay_logit"][:] = 12  # The oldest match counts nearly as much as the latest.
     length = 200
-    text = TEXT[: COPY_WINDOW + length].tobytes()
+    text = TEXT[: COPY_WINDOW + length].tolist()
     session = Runtime(weights).new_session()
     session.feed(text[:-length])
     logits = np.stack([session.step(byte) for byte in text[-length:]])
 
     head = CopyHead(weights.config.copy_length)
     head.load_state_dict({name: torch.tensor(weights.tensors[f"copy_head.{name}"]) for name in head.state_dict()})
-    expected = head(torch.tensor(list(text)).unsqueeze(1), length, 0)[:, 0].detach().numpy()
+    expected = (
+        head(torch.zeros(length, 1, weights.config.vocab_size), torch.tensor(text).unsqueeze(1))[:, 0].detach().numpy()
+    )
     np.testing.assert_allclose(logits, expected, atol=1e-4)
     assert expected.max() > 0.5
 
@@ -145,13 +154,14 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     """Train a tiny model briefly."""
     torch.set_num_threads(1)
     config = make_config(**VARIANTS[request.param])
-    model = initialize(config, TEXT[: 16 * 65].reshape(16, 65)[:, :-1].astype(np.int64), seed=0)
+    tokens = config.tokenizer.encode(TEXT.tobytes())
+    model = initialize(config, tokens[: 16 * 64].reshape(16, 64), seed=0)
     train_config = TrainConfig(num_rounds=40, inner_steps=1, batch_size=8, seq_len=48)
     optimizer = AdamW(model, train_config)
     rng = np.random.default_rng(0)
     for step in range(train_config.num_steps):
-        starts = rng.integers(0, len(TEXT) - 50, train_config.batch_size)
-        sequences = TEXT[starts[:, None] + np.arange(train_config.seq_len + 1)].astype(np.int64)
+        starts = rng.integers(0, len(tokens) - 50, train_config.batch_size)
+        sequences = tokens[starts[:, None] + np.arange(train_config.seq_len + 1)]
         train_step(
             model,
             optimizer,
@@ -163,19 +173,45 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
 
 
 def test_greedy_text_matches_torch(weights: ModelWeights) -> None:
-    """In float64, torch sends the same events on every CPU."""
-    model = SpikingLM.from_weights(weights).double()
-    text = generate(Runtime(weights), b"def ", num_bytes=40, temperature=0)
-    assert generate_in_torch(model, b"def ", num_bytes=40).startswith(text)
-    assert len(set(text)) > 5
+    weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -1
+    prompt = [END_OF_TEXT, *weights.config.tokenizer.encode("def name(self, name): self.").tolist()]
+    expected = generate_in_torch(weights, prompt, num_tokens=40)
+    assert generate_greedily(weights, prompt, num_tokens=40) == expected
+    assert len(set(expected)) > 5
+
+
+def test_end_of_text_token_makes_the_copy_head_forget_as_in_torch() -> None:
+    weights = make_random_weights(make_config(num_layers=1, **FULL))
+    weights.tensors["head.w_out.weight"][:] = 0  # Only the copy head is left in the logits.
+    tokens = [*TOKENIZER.encode("a time a time"), END_OF_TEXT, *TOKENIZER.encode("a name a")]
+    session = Runtime(weights).new_session()
+    logits = np.stack([session.step(token) for token in tokens])
+    expected, _ = SpikingLM.from_weights(weights)(torch.tensor([tokens]))
+    np.testing.assert_allclose(logits, expected[0].detach().numpy(), atol=1e-4)
+    assert np.count_nonzero(logits[-1]) == len(set(TOKENIZER.encode("a name a")))
+
+
+@pytest.mark.parametrize("logit", [0, 1e9, -1e30])
+def test_equal_logits_give_the_loss_of_guessing_however_large_they_are(logit: float) -> None:
+    """A guest's update must not get a good loss from a rounding error."""
+    score = score_documents(Runtime(make_constant_model(TOKENIZER, np.full(len(TOKENIZER), logit))), [b"a time"])
+    assert (score.num_tokens, score.num_bytes) == (2, 6)
+    assert score.total_nats == pytest.approx(2 * np.log(len(TOKENIZER)))
+
+
+def test_loss_is_nan_if_the_logit_of_any_token_is() -> None:
+    weights = make_random_weights(make_config(num_layers=1, **WITH_MERGES))
+    weights.arrays["head.input.threshold"][:] = -1e6  # All neurons send their largest event.
+    weights.arrays["head.w_out.weight"][0, :2, -1] = 3e38, -3e38  # These products overflow, and their sum is NaN.
+    assert np.isnan(score_documents(Runtime(weights), [b"a"]).total_nats)
 
 
 @pytest.mark.long
 def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) -> None:
-    sequences = TEXT[10_000 : 10_000 + 40 * 65].reshape(40, 65).astype(np.int64)
-    sequences[:, 0] = ord("\n")  # Scoring predicts a document's first byte from a newline.
-    documents = [bytes(sequence[1:].tolist()) for sequence in sequences]
-    expected = evaluate_loss(trained, sequences)
+    tokenizer = trained.config.tokenizer
+    documents = [TEXT[start : start + 64].tobytes() for start in range(10_000, 10_000 + 40 * 64, 64)]
+    sequences = [np.array([[END_OF_TEXT, *tokenizer.encode(document)]]) for document in documents]
+    expected = np.mean([evaluate_loss(trained, sequence) for sequence in sequences])
     losses = []
     for weight_format in FORMATS:
         runtime = Runtime(trained.to_weights(), weight_format=weight_format)
@@ -189,17 +225,17 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
 
 @pytest.mark.parametrize("weight_format", ["int8", "int4"])
 def test_weights_are_quantized_only_once(weights: ModelWeights, weight_format: WeightFormat) -> None:
-    expected = Runtime(weights, weight_format=weight_format).new_session().feed(b"def ")
+    expected = Runtime(weights, weight_format=weight_format).new_session().feed(TEXT[:4])
     for requested in FORMATS:
         session = Runtime(weights.quantize(weight_format), weight_format=requested).new_session()
-        assert np.array_equal(session.feed(b"def "), expected)
+        assert np.array_equal(session.feed(TEXT[:4]), expected)
 
 
 def test_reset_forgets_the_text(weights: ModelWeights) -> None:
     runtime = Runtime(weights)
     fresh = runtime.new_session()
     used = runtime.new_session()
-    used.feed(TEXT[:300].tobytes() + b"\xe6", generated=True)
+    used.feed([*TEXT[:300].tolist(), 0xE6], generated=True)
     used.reset()
     assert used.statistics == fresh.statistics
     for byte in TEXT[:50].tobytes():
@@ -209,7 +245,7 @@ def test_reset_forgets_the_text(weights: ModelWeights) -> None:
 
 def test_statistics_count_the_weights_that_events_reach(weights: ModelWeights) -> None:
     session = Runtime(weights).new_session()
-    session.feed(b"a")
+    session.step(END_OF_TEXT)
     events = session.get_events()
     matrices = weights.config.layout.matrices.values()
     expected = sum(np.count_nonzero(events[matrix.source]) * matrix.fan_out for matrix in matrices)
@@ -231,8 +267,8 @@ def test_weights_outside_the_blocks_are_used(weights: ModelWeights) -> None:
     dense["blocks.0.w_out.weight"] = dense["blocks.0.w_out.weight"] + np.float32(0.125)
     merged = ModelWeights.from_dense(weights.config, dense)
     assert_runtime_matches_torch(merged, b"def ")
-    logits = Runtime(merged).new_session().feed(b"def ")
-    assert not np.array_equal(logits, Runtime(weights).new_session().feed(b"def "))
+    logits = Runtime(merged).new_session().feed(TEXT[:4])
+    assert not np.array_equal(logits, Runtime(weights).new_session().feed(TEXT[:4]))
 
 
 def test_sessions_in_threads_are_independent(weights: ModelWeights) -> None:
@@ -252,7 +288,7 @@ def test_second_thread_cannot_use_a_busy_session(weights: ModelWeights) -> None:
     session = Runtime(weights).new_session()
     with ThreadPoolExecutor(1) as pool, pytest.raises(RuntimeError, match="another thread"):
         for _ in range(1000):
-            scoring = pool.submit(session.score, TEXT[:2000].tobytes())
+            scoring = pool.submit(session.score, TEXT[:2000])
             while not scoring.done():
                 session.reset()
     session.reset()
@@ -274,8 +310,8 @@ def test_session_takes_only_files_that_cannot_change(weights: ModelWeights, tmp_
     session = native.Session(mapping)
     with pytest.raises(BufferError):
         mapping.close()
-    with pytest.raises(ValueError, match="256 logits"):
-        session.feed(b"a", False, np.empty(255, np.float32))
+    with pytest.raises(ValueError, match="all logits"):
+        session.feed(np.zeros(1, np.uint16), False, np.empty(256, np.float32))
     del session
     mapping.close()
 
@@ -289,7 +325,7 @@ def test_invalid_tensors_are_rejected(weights: ModelWeights) -> None:
     integers = dict(weights.quantize("int4").tensors)
     quantized = integers[matrix]
     broken = [
-        {name: array for name, array in tensors.items() if name != "embedding.bytes"},
+        {name: array for name, array in tensors.items() if name != EMBEDDING},
         tensors | {"extra": bad},
         tensors | {vector: bad},
         tensors | {vector: bad[:-1]},
@@ -307,22 +343,23 @@ def test_invalid_tensors_are_rejected(weights: ModelWeights) -> None:
 
 def test_invalid_tokens_are_rejected(weights: ModelWeights) -> None:
     runtime = Runtime(weights)
-    for bad in (256, -1):
+    for bad in (weights.config.vocab_size, -1, 1 << 16):
         with pytest.raises(ValueError):
             runtime.new_session().step(bad)
-    with pytest.raises(ValueError):
-        runtime.new_session().feed(b"")
+    for text in ([], b"bytes are not tokens"):
+        with pytest.raises(ValueError):
+            runtime.new_session().feed(text)
 
 
 @pytest.mark.long
-def test_runtime_runs_without_torch() -> None:
+def test_runtime_runs_without_torch_and_tokenizers() -> None:
     code = (
         "import sys\n"
-        "sys.modules['torch'] = None\n"
+        "sys.modules['torch'] = sys.modules['tokenizers'] = None\n"
         "import numpy as np\n"
         "from spikemesh.lm.inference import Runtime, generate\n"
         "from spikemesh.lm.model import ModelConfig, ModelWeights\n"
-        "config = ModelConfig(d_model=32, d_ff=4)\n"
+        f"config = ModelConfig(d_model=32, d_ff=4, **{WITH_MERGES})\n"
         "tensors = {name: np.ones(shape, np.float32) for name, shape in config.layout.compact_shapes.items()}\n"
         "assert len(generate(Runtime(ModelWeights(config, tensors)), b'a', num_bytes=3, temperature=0)) == 3\n"
     )

@@ -1,14 +1,12 @@
-"""Tests of text sampling: seeds, top-k, top-p, stop strings and the copy head during generation."""
+"""Tests of text sampling: seeds, top-k, top-p, token healing, the end of a text and the rule against loops."""
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
-from pathlib import Path
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 import torch
 from hypothesis import given
@@ -16,19 +14,30 @@ from hypothesis import strategies as st
 
 from spikemesh.lm.inference import Runtime, generate, sample
 from spikemesh.lm.inference.runtime import Sampler
-from spikemesh.lm.inference.sampling import _truncate_at_stop
-from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, write_model_file
-from tests.hang import HANG_S
-from tests.kernels.driver import ROOT, require_commands
-from tests.lm.inference.reference import generate_in_torch, make_random_weights
-from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
+from spikemesh.lm.inference.sampling import _truncate_at_stop, continue_text, start_text
+from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
+from tests.lm.inference.handmade import (
+    CUT_CHARACTERS,
+    TOKENIZER,
+    WITH_MERGES,
+    WORDS,
+    make_constant_model,
+    make_reciting_model,
+    make_tokenizer,
+)
+from tests.lm.inference.reference import generate_greedily, generate_in_torch, make_random_weights
 
+SMALL = ModelConfig(d_model=24, embedding_divisor=2, d_ff=40, **WITH_MERGES)
 STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]
 
 
-@pytest.fixture
-def runtime(model: SpikingLM) -> Runtime:
-    return Runtime(model.to_weights())
+@pytest.fixture(scope="module")
+def runtime() -> Runtime:
+    """Return a random model that never ends its text."""
+    weights = make_random_weights(SMALL)
+    weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -100
+    return Runtime(weights)
 
 
 def test_same_seed_gives_same_text(runtime: Runtime) -> None:
@@ -39,32 +48,75 @@ def test_same_seed_gives_same_text(runtime: Runtime) -> None:
     assert 3 <= len(generate(runtime, b"", num_bytes=6)) <= 6
 
 
-@pytest.mark.long
-def test_seed_gives_the_same_text_as_the_example_program(tmp_path: Path) -> None:
-    require_commands("cc")
-    weights = make_random_weights(FULL_CONFIG).quantize("int8")
-    write_model_file(tmp_path / "model", weights)
-    sources = [ROOT / "runtime" / name for name in ("example.c", "spikemesh.c")]
-    subprocess.run(["cc", "-ffp-contract=off", "-o", tmp_path / "example", *sources, "-lm"], check=True, timeout=HANG_S)
-    output = subprocess.check_output([tmp_path / "example", tmp_path / "model", "Once", "100", "7"], timeout=HANG_S)
-    assert output.startswith(b"Once" + generate(Runtime(weights), b"Once", num_bytes=100, temperature=0.7, seed=7))
-
-
-def make_constant_model(logits: npt.NDArray[np.float64]) -> Runtime:
-    """Return a model that always predicts `logits` [256], because all its neurons always send a spike."""
-    config = LIF_CONFIG.replace(num_layers=1, d_model=4, d_ff=4)
-    weights = ModelWeights.from_flat(config, np.zeros(config.layout.num_parameters, np.float32))
-    weights.arrays["head.w_out.weight"][0, 0] = logits
-    return Runtime(weights)
-
-
-@pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"\xed", b"\xf4"])
+@pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"a\xe6", b"\xed", b"\xf4"])
 def test_output_is_valid_utf8(prompt: bytes) -> None:
-    """The model prefers non-ASCII bytes, in any order. A prompt's unfinished character is completed."""
-    runtime = make_constant_model(np.where(np.arange(256) < 128, -9.0, 0.0))
-    texts = [generate(runtime, prompt, num_bytes=50, seed=seed) for seed in range(50)]
+    """The model prefers tokens that cut characters, in any order. A prompt's unfinished character is completed."""
+    logits = np.array([-9.0 if token.isascii() else 0.0 for token in TOKENIZER.token_bytes])
+    logits[[TOKENIZER.token_bytes.index(token) for token in CUT_CHARACTERS]] = 3
+    logits[END_OF_TEXT] = -99
+    runtime = Runtime(make_constant_model(TOKENIZER, logits))
+    texts = [generate(runtime, prompt, num_bytes=50, seed=seed) for seed in range(80)]
     assert {len(text) for text in texts} == {47, 48, 49, 50}
     assert {len(character.encode()) for text in texts for character in (prompt + text).decode()} >= {2, 3, 4}
+    assert any("春".encode() + b"\xe7" in text for text in texts)
+
+
+def test_text_ends_at_the_end_of_text_token_but_not_within_a_character() -> None:
+    logits = np.zeros(len(TOKENIZER))
+    logits[END_OF_TEXT] = 30
+    runtime = Runtime(make_constant_model(TOKENIZER, logits))
+    assert generate(runtime, b"", num_bytes=50) == generate(runtime, b"a time.", num_bytes=50) == b""
+    assert len((b"\xf1" + generate(runtime, b"\xf1", num_bytes=50, temperature=0)).decode()) == 1
+
+
+@pytest.mark.parametrize("options", [{"temperature": 0}, {"temperature": 1}, {"temperature": 1, "top_k": 3}])
+def test_unused_ids_are_never_sampled(options: dict[str, Any]) -> None:
+    logits = np.append(np.zeros(len(TOKENIZER)), [30, 30, 30])
+    session = Runtime(make_constant_model(TOKENIZER, logits)).new_session()
+    session.step(END_OF_TEXT)
+    sampler = Sampler(**options)
+    assert max(session.sample(sampler) for _ in range(100)) < len(TOKENIZER)
+
+
+PIECES = st.sampled_from([*WORDS, *CUT_CHARACTERS, b" " * 40]) | st.binary(max_size=3)
+
+
+@given(st.lists(PIECES, max_size=20).map(b"".join), st.integers(0, 4), st.integers(0, 9))
+def test_tokens_continue_the_exact_bytes_of_any_prompt(runtime: Runtime, text: bytes, num_cut: int, seed: int) -> None:
+    prompt = text[: len(text) - num_cut]
+    session = runtime.new_session()
+    sampler = Sampler(temperature=2, random_state=seed)
+    tokens = start_text(session, sampler, prompt)
+    session.feed(tokens)
+    sampled = list(continue_text(session, sampler, 12))
+    output = b"".join(new_bytes for _, new_bytes in sampled)
+    assert TOKENIZER.decode([*tokens, *(token for token, _ in sampled)]).startswith(prompt + output)
+    assert 9 <= len(output) <= 12
+
+
+@pytest.mark.parametrize(
+    "tokens",
+    [
+        (b"I", b" left", b" because", b"."),
+        (b"I", b" Time", b"."),
+        (b"I", b" T", b"i", b"m", b"othy", b"."),  # Only the model can tell that "I Tim" must not become "I Time".
+    ],
+)
+def test_prompt_may_end_anywhere(tokens: tuple[bytes, ...]) -> None:
+    """The model knows one sentence, and writes question marks after any other token."""
+    tokenizer = make_tokenizer([b" left", b" because", b"othy", b" T"])
+    time = [(tokenizer.token_bytes.index(b" T"), len(tokenizer) + 1)]  # " T" + "ime", without a token " Ti" or " Tim"
+    ime = [(ord("m"), ord("e")), (ord("i"), len(tokenizer))]
+    tokenizer = Tokenizer([*tokenizer.merges, *ime, *time])
+    runtime = Runtime(make_reciting_model(tokenizer, dict(pairwise([b"", *tokens, b""]))))
+    sentence = b"".join(tokens)
+    for end in range(len(sentence) + 1):
+        assert generate(runtime, sentence[:end], num_bytes=50) == sentence[end:]
+
+
+def test_model_without_merges_reads_the_whole_prompt() -> None:
+    session = Runtime(make_random_weights(ModelConfig(d_model=8, d_ff=8))).new_session()
+    assert [session.split_prompt(prompt) for prompt in (b"", b"a ", b"\xff" * 99)] == [0, 2, 99]
 
 
 def test_invalid_options_are_rejected(runtime: Runtime) -> None:
@@ -103,9 +155,9 @@ def test_top_k_top_p_and_stop_options(runtime: Runtime) -> None:
         (1.0, 2, 0.5, [0, 1, 0, 0]),
     ],
 )
-def test_bytes_have_the_expected_frequencies(temperature: float, top_k: int, top_p: float, odds: list[int]) -> None:
-    session = make_constant_model(np.log([1, 4, 2, 3, *[1e-30] * 252])).new_session()
-    session.feed(b"a")
+def test_tokens_have_the_expected_frequencies(temperature: float, top_k: int, top_p: float, odds: list[int]) -> None:
+    session = Runtime(make_constant_model(Tokenizer(), np.log([1, 4, 2, 3, *[1e-30] * 253]))).new_session()
+    session.step(END_OF_TEXT)
     sampler = Sampler(temperature=temperature, top_k=top_k, top_p=top_p)
     counts = np.bincount([session.sample(sampler) for _ in range(5000)], minlength=4)
     assert (counts > 0).tolist() == [value > 0 for value in odds]
@@ -132,25 +184,24 @@ def test_bytes_are_emitted_once_they_cannot_start_a_stop_string(text: bytes, sto
 
 
 def test_copy_head_copies_prompt_once_and_ignores_own_output() -> None:
-    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12)
-    prompt = b"one two three four one two "
-    model = SpikingLM.from_weights(make_random_weights(config))
-    with torch.no_grad():
-        for values in model.copy_head.parameters():
-            values.copy_(torch.linspace(4, 30, len(values)))  # makes the copy head dominate the logits
-    runtime = Runtime(model.to_weights())
-    generated = generate(runtime, prompt, num_bytes=60, temperature=0)
-    assert generated.startswith(b"three four") and generated.count(b"three four") == 1
-    assert generate_in_torch(model.double(), prompt, num_bytes=60).startswith(generated)
-    unprompted = generate(runtime, b"x", num_bytes=200, temperature=1, seed=3)
-    assert len({unprompted[i : i + 8] for i in range(192)}) > 100
+    weights = make_random_weights(SMALL)
+    weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -1
+    # Matches of at least three tokens dominate the logits, and shorter ones do not count.
+    weights.arrays["copy_head.match_logit"][:] = [-30, -30, -30, 15, 16, 17, 18, 19, 20]
+    weights.arrays["copy_head.decay_logit"][:] = 9
+    weights.arrays["copy_head.gain"][:] = 1
+    prompt = [END_OF_TEXT, *TOKENIZER.encode("one time the name Zoë saw one time").tolist()]
+    generated = generate_greedily(weights, prompt, num_tokens=60)
+    text = TOKENIZER.decode(generated)
+    assert text.startswith(" the name Zoë saw".encode()) and text.count(b" the name") == 1
+    assert generate_in_torch(weights, prompt, num_tokens=60) == generated
 
 
 def test_copy_head_stays_finite_with_huge_parameters() -> None:
-    config = ModelConfig(d_model=24, d_ff=40, density=0.25, ngram_rows=50, ngram_dim=12)
-    text = b"one two three four " * 4
-    model = SpikingLM.from_weights(make_random_weights(config))
-    model.copy_head.match_logit.data.fill_(1000.0)
-    logits, _ = model(torch.tensor([list(text)]))
+    tokens = TOKENIZER.encode("one two three four " * 4)
+    weights = make_random_weights(SMALL)
+    weights.arrays["copy_head.match_logit"][:] = 1000
+    weights.arrays["copy_head.damping"][:] = 1000
+    logits, _ = SpikingLM.from_weights(weights)(torch.tensor(tokens[None]))
     assert bool(logits.isfinite().all())
-    assert np.isfinite(Runtime(model.to_weights()).new_session().feed(text)).all()
+    assert np.isfinite(Runtime(weights).new_session().feed(tokens)).all()

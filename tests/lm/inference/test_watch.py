@@ -2,61 +2,72 @@
 
 from __future__ import annotations
 
-import argparse
-from pathlib import Path
+from itertools import pairwise
 
 import numpy as np
 import pytest
-import torch
 
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.inference.watch import MAX_BYTES, SpikeTrace, watch
-from spikemesh.lm.layers.copy_head import CopyHead
-from spikemesh.lm.model import ModelConfig, ModelWeights, initialize
+from spikemesh.lm.model import ModelConfig, ModelWeights
+from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
+from tests.lm.inference.reference import add_copy_logits, make_random_weights
 
 CONFIGS = {
-    "pure-lif": ModelConfig(d_model=32, d_ff=48, max_event=1, ngram_order=1, word_embedding=False, copy_length=0),
-    "full": ModelConfig(d_model=32, d_ff=48, ngram_rows=64, ngram_dim=16, fast_weight_heads=1),
+    "pure-lif": ModelConfig(d_model=32, d_ff=48, max_event=1, copy_length=0),
+    "full": ModelConfig(d_model=32, embedding_divisor=2, d_ff=48, fast_weight_heads=1, **WITH_MERGES),
 }
 PROMPT = b"def name(self, name):\n    self."
 
 
 @pytest.fixture(scope="module", params=CONFIGS)
 def model(request: pytest.FixtureRequest) -> ModelWeights:
-    torch.set_num_threads(1)
-    text = np.frombuffer(Path(argparse.__file__).read_bytes()[: 8 * 64], np.uint8)
-    model = initialize(CONFIGS[request.param], text.reshape(8, 64).astype(np.int64), seed=1)
-    if model.copy_head is not None:
-        model.copy_head.gain.data.fill_(0.9)
-    return model.to_weights()
+    return make_random_weights(CONFIGS[request.param])
 
 
 @pytest.fixture(scope="module")
 def trace(model: ModelWeights) -> SpikeTrace:
-    return watch(model, PROMPT, num_bytes=20, temperature=0)
+    return watch(model, PROMPT, num_bytes=0)
 
 
-@pytest.mark.parametrize(("temperature", "prompt"), [(0, PROMPT), (1.0, PROMPT), (1.0, b"")])
+@pytest.mark.parametrize(("temperature", "prompt"), [(0, PROMPT), (1.0, PROMPT), (1.0, b""), (1.0, b"def na")])
 def test_watch_generates_same_text_as_generate(model: ModelWeights, temperature: float, prompt: bytes) -> None:
     result = watch(model, prompt, num_bytes=30, temperature=temperature, seed=5)
     generated = generate(Runtime(model), prompt, num_bytes=30, temperature=temperature, seed=5)
     assert result.text[result.prompt_length :] == generated
-    assert result.text[: result.prompt_length] == (prompt or b"\n")
+    assert result.text[: result.prompt_length] == prompt
 
 
-def test_trace_ends_with_the_last_whole_character(model: ModelWeights) -> None:
-    traces = (watch(model, b"a", num_bytes=1, temperature=99, seed=seed) for seed in range(50))
-    trace = next(trace for trace in traces if trace.text == b"a")
-    assert {len(spikes) for spikes in trace.spikes.values()} == {1}
+@pytest.mark.parametrize(
+    ("prompt", "num_bytes", "tokens", "num_prompt_tokens"),
+    [
+        (b"a ti", 50, (b"", b"a", b" time", b" Zo\xc3\xab", b"\xc3", b"\xa9"), 2),
+        (b"a ti", 0, (b"", b"a", b" ti"), 3),
+        (b"a ti", 6, (b"", b"a", b" time", b" Zo"), 2),
+        (b"a ti", 8, (b"", b"a", b" time", b" Zo\xc3\xab"), 2),
+        (b"", 0, (b"",), 1),
+    ],
+)
+def test_trace_has_one_row_per_token_and_ends_with_a_whole_character(
+    prompt: bytes, num_bytes: int, tokens: tuple[bytes, ...], num_prompt_tokens: int
+) -> None:
+    sentence = [b"", b"a", b" time", " Zoë".encode(), b"\xc3", b"\xa9", b""]
+    trace = watch(make_reciting_model(TOKENIZER, dict(pairwise(sentence))), prompt, num_bytes=num_bytes)
+    assert (trace.tokens, trace.num_prompt_tokens) == (tokens, num_prompt_tokens)
+    assert {len(spikes) for spikes in trace.spikes.values()} == {len(tokens)}
+
+
+def get_ids(model: ModelWeights, trace: SpikeTrace) -> list[int]:
+    return [model.config.tokenizer.token_bytes.index(token) for token in trace.tokens]
 
 
 def test_trace_has_every_spike(model: ModelWeights, trace: SpikeTrace) -> None:
     session = Runtime(model).new_session()
-    session.feed(trace.text)
+    for position, token in enumerate(get_ids(model, trace)):
+        session.step(token)
+        for name, events in session.get_events().items():
+            assert np.array_equal(trace.spikes[name][position], events)
     assert trace.rates == pytest.approx(session.rates())
-    assert {name: spikes.shape for name, spikes in trace.spikes.items()} == {
-        name: (len(trace.text), size) for name, size in model[0].layout.populations.items()
-    }
     assert min(trace.rates.values()) > 0
 
 
@@ -70,32 +81,25 @@ def test_binning_preserves_spike_counts(trace: SpikeTrace, num_bins: int) -> Non
         np.testing.assert_allclose(bins @ sizes, np.count_nonzero(spikes, axis=1))
 
 
-def test_copy_logits_match_torch_copy_head(model: ModelWeights, trace: SpikeTrace) -> None:
-    """Summing the contributions of all positions with the same byte gives that byte's copy logit."""
-    config, tensors = model
-    if not config.copy_length:
-        assert trace.copy_logits is None and trace.top_copy_sources(9, 3) == []
-        return
-    assert trace.copy_logits is not None
-    module = CopyHead(config.copy_length)
-    tokens = torch.tensor([*trace.text])
-    module.load_state_dict({name: torch.from_numpy(tensors[f"copy_head.{name}"]) for name in module.state_dict()})
-    with torch.no_grad():
-        parts = [
-            module(tokens[:end].unsqueeze(1), 1, max(0, end - trace.prompt_length)) for end in range(1, len(tokens))
-        ]
-    expected = torch.cat(parts)[:, 0].numpy()
-    summed = trace.copy_logits[1:] @ torch.nn.functional.one_hot(tokens, 256).numpy()
-    np.testing.assert_allclose(summed, expected, atol=1e-5)
-    assert expected.max() > 0.3
+def test_copy_sources_say_what_the_copy_head_has_added() -> None:
+    weights = make_random_weights(CONFIGS["full"])
+    weights.arrays["head.w_out.weight"][:] = 0  # Only the copy head is left in the logits.
+    weights.arrays["copy_head.match_logit"][:] = np.arange(9)
+    weights.arrays["copy_head.decay_logit"][:] = 9
+    trace = watch(weights, b"a time the time, a time.", num_bytes=0)
+    assert trace.copy_sources is not None
+    ids = get_ids(weights, trace)
+    for position, source in enumerate(trace.copy_sources):
+        assert (source is not None) == (ids[position] in ids[:position])
+        if source is not None:
+            logits = add_copy_logits(weights, np.zeros(weights.config.vocab_size), ids[:position], 0)
+            assert source.share == pytest.approx(1 - np.exp(-logits[ids[position]]), abs=1e-5)
+    # The last " time" follows an "a", as the first does and the second does not.
+    assert trace.copy_sources[-2] is not None and trace.copy_sources[-2].position == 2
 
 
-def test_top_copy_sources_are_earlier_sorted_and_normalized(trace: SpikeTrace) -> None:
-    for position in range(len(trace.text)):
-        sources = trace.top_copy_sources(position, 1000)
-        assert all(source.position < position for source in sources)
-        assert [source.fraction for source in sources] == sorted((source.fraction for source in sources), reverse=True)
-        assert not sources or sum(source.fraction for source in sources) == pytest.approx(1, abs=1e-5)
+def test_model_without_a_copy_head_has_no_sources() -> None:
+    assert watch(make_random_weights(CONFIGS["pure-lif"]), PROMPT, num_bytes=0).copy_sources is None
 
 
 def test_watch_without_generating(model: ModelWeights) -> None:

@@ -23,9 +23,11 @@ from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.loading import load_model_file, read_model
 from spikemesh.lm.model import ModelConfig, initialize
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.utils.units import nats_to_bits
 from tests.hang import HANG_S
+from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__).read_bytes()[:20_000]
@@ -33,7 +35,7 @@ TEXT = Path(argparse.__file__).read_bytes()[:20_000]
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    config = ModelConfig(d_model=32, d_ff=32, ngram_rows=64, ngram_dim=8)
+    config = ModelConfig(d_model=32, d_ff=32, embedding_divisor=2, **WITH_MERGES)
     module = initialize(config, np.frombuffer(TEXT[:1024], np.uint8).reshape(16, 64).astype(np.int64), seed=1)
     generator = torch.Generator().manual_seed(0)
     for parameter in module.parameters():
@@ -52,11 +54,12 @@ def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> Non
     total_nats = 0.0
     for number, text in enumerate(texts):
         (tmp_path / f"{number}.txt").write_bytes(text)
-        tokens = np.frombuffer(b"\n" + text, np.uint8).astype(np.int64)[None]
+        tokens = np.array([[END_OF_TEXT, *TOKENIZER.encode(text)]])
         total_nats += evaluate_loss(module, tokens) * len(text)
     result = spikemesh.evaluate(model, tmp_path)
     num_words = sum(len(text.split()) for text in texts)
     assert (result.num_bytes, result.num_words, result.num_documents) == (900, num_words, 2)
+    assert result.num_tokens == sum(len(TOKENIZER.encode(text)) for text in texts) < 900
     assert result.bits_per_byte == pytest.approx(nats_to_bits(total_nats / 900), rel=1e-5)
     assert math.log(result.word_perplexity) == pytest.approx(total_nats / num_words, rel=1e-5)
 

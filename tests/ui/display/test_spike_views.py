@@ -7,26 +7,28 @@ from xml.etree import ElementTree
 
 import numpy as np
 import pytest
+from rich.cells import cell_len
 
-from spikemesh.lm.inference.watch import SpikeTrace
+from spikemesh.lm.inference.watch import CopySource, SpikeTrace
 from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
 from spikemesh.ui.display.spike_figure import FORMATS, MAX_POPULATIONS, SpikeFigure
 
-TEXT = b"a\tb\n<b> & \xc3\xab\x1b[2J ab"
+TOKENS = (b"", b"a", b"\t", b"b\n", b"<b>", b" & \xc3", b"\xab", b"\x1b[2J", "春眠".encode() * 5, b" ab", b"c")
 
 
 def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127) -> SpikeTrace:
     rng = np.random.default_rng(len(sizes))
-    length = len(TEXT)
+    length = len(TOKENS)
     spikes = {}
     for name, size in sizes.items():
         fires = rng.random((length, size)) < 0.3
         spikes[name] = fires * rng.integers(1, max_event + 1, (length, size), np.uint8)
+    sources = (None, None, *(CopySource(position - 1, 1.0) for position in range(2, length)))
     return SpikeTrace(
-        text=TEXT,
-        prompt_length=length - 3,
+        tokens=TOKENS,
+        prompt_length=len(b"".join(TOKENS)) - 2,
         spikes=spikes,
-        copy_logits=np.tril(rng.random((length, length), np.float32), -1) if recalls else None,
+        copy_sources=sources if recalls else None,
     )
 
 
@@ -36,12 +38,12 @@ def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127)
 def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool) -> None:
     sizes = {f"blocks.{number}.hidden": 9 * (number % 64 + 1) for number in range(num_blocks)} | {"output": 70}
     lines = [*render_raster(make_trace(sizes, recalls=recalls), columns, plain=False)]
-    assert max(map(len, lines)) <= columns
+    assert max(map(cell_len, lines)) <= columns
     assert all(line.isprintable() for line in lines)
     assert "output"[:4] in lines[0]
     is_incomplete = lines[-1].endswith(f" of {len(sizes)} layers of neurons fit")
     assert is_incomplete == (len(lines[1].split()) - 1 < len(sizes))
-    assert len(lines) == len(TEXT) + 3 + is_incomplete
+    assert len(lines) == len(TOKENS) + 3 + is_incomplete
 
 
 @pytest.mark.parametrize(("plain", "letters"), [(False, BLOCKS), (True, ASCII)])
@@ -50,7 +52,9 @@ def test_raster_shows_larger_events_darker(
     plain: bool, letters: str, max_event: int, expected_shades: set[int]
 ) -> None:
     trace = make_trace({"output": 30}, recalls=False, max_event=max_event)
-    rows = [line[5:].ljust(30) for line in render_raster(trace, 80, plain=plain) if not line.startswith("generated")]
+    lines = [line for line in render_raster(trace, 80, plain=plain) if not line.startswith("generated")]
+    indent = lines[0].index("output")
+    rows = [line.replace("春", "..").replace("眠", "..")[indent:].ljust(30) for line in lines]
     shades = np.array([letters.index(letter) for row in rows[2:] for letter in row])
     levels = trace.spikes["output"].ravel()
     assert set(shades) == expected_shades
@@ -64,9 +68,17 @@ def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
     trace = make_trace({"blocks.0.input": 30, "keys": 1000}, recalls=recalls)
     svg = ElementTree.fromstring(SpikeFigure(trace).render(".svg"))
     labels = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
-    assert "a·b↵<b>·&····[2J·ab" in "".join(labels)
+    assert f"a·b↵<b>·&····[2J{'·' * 30}·abc" in "".join(labels)
     assert {"0.input", "30 neurons", "keys", "40 of 1,000 neurons", f"{trace.rates['keys']:.2f}"} <= {*labels}
     assert ("copy head" in labels) == recalls
+
+
+def test_raster_labels_each_line_with_its_token() -> None:
+    lines = [*render_raster(make_trace({"output": 30}, recalls=True), 120, plain=False)][2:]
+    labels = [line.split()[0] for line in lines]
+    assert labels[1:8] == ["a", r"\t", r"b\n", "<b>", r"·&·\xc3", r"\xab", r"\x1b[2J"]
+    assert labels[-3:] == ["generated", "·ab", "c"]  # The prompt ends within " ab".
+    assert lines[-1].endswith("[ ab]")
 
 
 @pytest.mark.parametrize("size", [30, 1000])

@@ -16,10 +16,15 @@ from playwright.sync_api import Browser, Page, expect
 
 from docs.playground import build
 from spikemesh.lm.inference import Runtime, generate, score_documents
+from spikemesh.lm.inference.runtime import Sampler
+from spikemesh.lm.inference.sampling import start_text
+from spikemesh.lm.inference.watch import watch
 from spikemesh.lm.model import ModelConfig, read_model_file, write_model_file
 from spikemesh.lm.model.quantization import WeightFormat
 from spikemesh.lm.pretrained import SHIPPED_FILE
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from tests.hang import HANG_S
+from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
 from tests.lm.inference.reference import make_random_weights
 from tests.machine import skip_unsupported
 from tests.support.playground import (
@@ -40,9 +45,11 @@ expect.set_options(timeout=1000 * HANG_S)
 
 
 def write_model(path: Path, weight_format: WeightFormat = "int8", **changes: Any) -> Path:
-    sizes = {"d_model": 76, "d_ff": 148, "num_layers": 2, "ngram_rows": 50, "ngram_dim": 12, "fast_weight_heads": 2}
-    config = ModelConfig(**sizes | changes, column_embedding=True)
-    write_model_file(path, make_random_weights(config).quantize(weight_format))
+    """Write a random model that never ends its text."""
+    sizes = {"d_model": 76, "embedding_divisor": 2, "d_ff": 148, "num_layers": 2, "fast_weight_heads": 2}
+    weights = make_random_weights(ModelConfig(**sizes | changes, **WITH_MERGES))
+    weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -100
+    write_model_file(path, weights.quantize(weight_format))
     return path
 
 
@@ -50,19 +57,18 @@ def load_runtime(path: Path) -> Runtime:
     return Runtime(read_model_file(path))
 
 
-def assert_shows_native_text(page: Page, path: Path, prompt: str = PROMPT, **options: Any) -> bytes:
-    """Check the finished text, in which unprintable characters are replaced. Return the bytes that were generated."""
+def assert_shows_native_text(page: Page, path: Path, prompt: str = PROMPT, **options: Any) -> None:
+    """Check the finished text, in which unprintable characters are replaced."""
     shown = wait_for_text(page)
-    num_bytes = page.locator("#text > :not(.prompt)").count()
-    assert num_bytes >= 500
     options = {"temperature": 0.7, "seed": 0} | options
-    generated = generate(load_runtime(path), prompt.encode(), num_bytes=num_bytes + 3, **options)[:num_bytes]
-    expected = [
+    generated = generate(load_runtime(path), prompt.encode(), num_bytes=900, **options).decode()
+    expected = "".join(
         "\ufffd" if unicodedata.category(character) in ("Cc", "Cf") and character not in "\t\n\r" else character
-        for character in (prompt or "\n") + generated.decode(errors="ignore")
-    ]
-    assert shown == "".join(expected)
-    return generated
+        for character in prompt + generated
+    )
+    assert expected.startswith(shown)
+    assert shown == expected or len(generated[: len(shown) - len(prompt)].encode()) >= 500
+    assert len("".join(page.locator("#text .prompt").all_text_contents())) == len(prompt)
 
 
 def choose_file(page: Page, path: Path) -> None:
@@ -122,37 +128,58 @@ def test_text_and_figures_equal_the_native_ones(page: Page, url: str, model: Pat
     page.click("#another")
     assert_shows_native_text(page, model, "", seed=1)
 
-    prompt = f"{HOSTILE} \u202e\x1b é"
+    prompt = f"{HOSTILE} \u202e\x1b é ti"
     page.fill("#temperature", "1.1")
     page.fill("#seed", "12345")
     page.fill("#prompt", prompt)
     page.press("#prompt", "Enter")
-    generated = assert_shows_native_text(page, model, prompt, temperature=1.1, seed=12345)
+    assert_shows_native_text(page, model, prompt, temperature=1.1, seed=12345)
     assert page.locator("img").count() == 0
 
     session = load_runtime(model).new_session()
-    session.feed(prompt.encode() + generated)
+    sampler = Sampler(temperature=1.1, random_state=12345)
+    session.feed(start_text(session, sampler, prompt.encode()))
+    for _ in range(page.locator("#text > .generated").count()):
+        session.step(session.sample(sampler), generated=True)
     operations = session.statistics.num_synaptic_operations / session.statistics.num_steps
     assert float(page.inner_text("#operations").replace(",", "")) == pytest.approx(operations, rel=0.005)
     rates = list(session.rates().values())
     mean_rate = np.average(rates, weights=[len(events) for events in session.get_events().values()])
     assert page.inner_text("#rate") == f"{100 * mean_rate:.1f} %"
     assert page.locator(".rate").all_inner_texts() == [f"{100 * rate:.1f} %" for rate in rates]
-    assert float(page.inner_text("#speed").replace(",", "")) > 0
+    bytes_per_second, tokens_per_second = (
+        float(page.inner_text(name).replace(",", "")) for name in ("#speed", "#token-speed")
+    )
+    assert bytes_per_second > tokens_per_second > 0
 
 
-def test_raster_shows_the_spikes_of_the_marked_bytes(page: Page, url: str, model: Path) -> None:
+def test_prompt_is_healed_and_the_model_can_end_the_text(page: Page, url: str, tmp_path: Path) -> None:
+    path = tmp_path / "reciting"
+    successors = {b"": b"a", b"a": b" time", b" time": b".", b".": b""}
+    write_model_file(path, make_reciting_model(TOKENIZER, successors))
+    page.route("**/*.safetensors", lambda route: route.fulfill(path=path))
+    open_idle_worker(page, url)
+    for prompt in ("a ti", "a ", "a time.", ""):
+        page.fill("#prompt", prompt)
+        page.click("#generate")
+        assert wait_for_text(page) == "a time."
+        assert page.locator("#text > span").all_text_contents() == ["", "a", " time", "."]
+        assert "".join(page.locator("#text .prompt").all_text_contents()) == prompt
+
+
+def test_raster_shows_the_spikes_of_the_marked_tokens(page: Page, url: str, model: Path) -> None:
     open_idle_worker(page, url)
     page.press("#position", "Home")
     assert "".join(page.locator(".in-raster").all_text_contents()).startswith(PROMPT)
     read_marks = """(canvases, column) => canvases.map(canvas => Array.from({length: 16}, (_, row) => {
         const y = (row + 0.5) * canvas.height / 16;
-        return canvas.getContext("2d").getImageData((column + 0.5) * COLUMN_PX, y, 1, 1).data[3] > 64;
+        const { left, width } = view.steps[column];
+        return canvas.getContext("2d").getImageData(left + width / 2, y, 1, 1).data[3] > 64;
     }))"""
-    session = load_runtime(model).new_session()
-    for column, byte in enumerate(PROMPT.encode()[:6]):
-        session.step(byte)
-        layers = session.get_events().values()
+    trace = watch(read_model_file(model), PROMPT.encode(), num_bytes=0)
+    assert b" upon" in trace.tokens[:7]
+    for column in range(7):
+        layers = [spikes[column] for spikes in trace.spikes.values()]
         expected = [(events[np.linspace(0, len(events) - 1, 16).round().astype(int)] > 0).tolist() for events in layers]
         assert page.locator(".layer canvas").evaluate_all(read_marks, column) == expected
 
@@ -173,27 +200,28 @@ def test_logits_equal_the_native_ones(page: Page, url: str, tmp_path: Path, weig
     path = write_model(tmp_path / "model.safetensors", weight_format)
     page.route("**/*.safetensors", lambda route: route.fulfill(path=path))
     worker = open_idle_worker(page, url)
-    read_bits = """bytes => {
-        runtime.reset(0, 0n);
-        return bytes.map(byte => new Uint32Array(runtime.memory.buffer, runtime.step(byte, false), 256).join());
+    read_bits = """([tokens, size]) => {
+        runtime.start(0, 0, 0, 0n);
+        return tokens.map(token => new Uint32Array(runtime.memory.buffer, runtime.step(token, false), size).join());
     }"""
     session = load_runtime(path).new_session()
-    expected = [",".join(map(str, session.step(byte).view(np.uint32))) for byte in DOCUMENT]
-    assert worker.evaluate(read_bits, list(DOCUMENT)) == expected
+    tokens = TOKENIZER.encode(DOCUMENT).tolist()
+    expected = [",".join(map(str, session.step(token).view(np.uint32))) for token in tokens]
+    assert worker.evaluate(read_bits, [tokens, session.config.vocab_size]) == expected
     total_nats = score_documents(load_runtime(path), [DOCUMENT]).total_nats
-    assert score_in_worker(worker, DOCUMENT) == pytest.approx(total_nats, rel=1e-6)
+    assert score_in_worker(worker, DOCUMENT) == pytest.approx(total_nats, rel=1e-12)
 
 
 def test_text_is_paced_and_can_be_stopped(page: Page, url: str) -> None:
-    generated = page.locator("#text > :not(.prompt)")
+    generated = page.locator("#text > .generated")
     page.clock.install(time=0)
     page.clock.pause_at(1000)
     page.goto(url)
     expect(generated).to_have_count(1)
-    page.clock.run_for(300)
+    page.clock.run_for(500)
     page.get_by_role("button", name="Stop").press("Space")
     num_shown = generated.count()
-    assert 1 < num_shown < 10
+    assert 1 < num_shown < 15
     page.clock.run_for(1000)
     assert generated.count() == num_shown
     expect(page.locator("#generate")).to_have_text("Generate")
@@ -219,7 +247,7 @@ def test_bad_files_keep_the_previous_model(page: Page, url: str, model: Path, tm
 
 
 def test_dropped_model_with_835_layers_runs(page: Page, url: str, tmp_path: Path) -> None:
-    path = write_model(tmp_path / "deep", num_layers=417, d_model=12, d_ff=4, ngram_dim=4, fast_weight_heads=0)
+    path = write_model(tmp_path / "deep", num_layers=417, d_model=12, d_ff=4, fast_weight_heads=0)
     open_idle_worker(page, url)
     files = {"items": [], "files": [str(path)], "dragOperationsMask": 1}
     devtools = page.context.new_cdp_session(page)
