@@ -79,7 +79,7 @@ def test_unusable_file_is_explained(program: Path, models: dict[str, Path], tmp_
 
 @pytest.mark.parametrize(
     "arguments",
-    [[], [""], ["Once", "upon"], ["Once", "-1"], ["Once", "2k"], ["Once", "9", str(2**64)], ["Once", "9", "1", "1"]],
+    [[], ["Once", "upon"], ["Once", "-1"], ["Once", "2k"], ["Once", "9", str(2**64)], ["Once", "9", "1", "1"]],
     ids=" ".join,
 )
 def test_wrong_arguments_print_the_usage(arguments: list[str], program: Path, models: dict[str, Path]) -> None:

@@ -1,8 +1,8 @@
-"""A tokenizer and models that are made by hand, so that a test knows what they must generate."""
+"""Models whose output a test knows in advance, and a tokenizer with awkward tokens for them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -10,20 +10,8 @@ import numpy.typing as npt
 
 from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.model.layout import EMBEDDING
-from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, Tokenizer
-
-
-def make_tokenizer(words: Iterable[bytes]) -> Tokenizer:
-    """Return a tokenizer that has a token for each word and for each of its beginnings."""
-    ids = {bytes([byte]): byte for byte in range(256)}
-    merges: list[tuple[int, int]] = []
-    for word in words:
-        for end in range(2, len(word) + 1):
-            if word[:end] not in ids:
-                ids[word[:end]] = BYTE_VOCAB_SIZE + len(merges)
-                merges.append((ids[word[: end - 1]], word[end - 1]))
-    return Tokenizer(merges)
-
+from spikemesh.lm.tokenizer import Tokenizer
+from tests.support.tokenizer import make_tokenizer
 
 WORDS = [word.encode() for word in (" the", " time", " upon", " saw", " self", " name", "def", "aaaa", " Zoë", " €")]
 CUT_CHARACTERS = [b"a\xe6", b"\x98\xa5\xe7", b"\xa0a", b"\xf0\x9f", b"\x80\x80\x80", b"\xed\xa0", b"a\xff"]

@@ -24,9 +24,9 @@ from tests.lm.inference.handmade import (
     WORDS,
     make_constant_model,
     make_reciting_model,
-    make_tokenizer,
 )
 from tests.lm.inference.reference import generate_greedily, generate_in_torch, make_random_weights
+from tests.support.tokenizer import make_tokenizer
 
 SMALL = ModelConfig(d_model=24, embedding_divisor=2, d_ff=40, **WITH_MERGES)
 STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]
@@ -186,8 +186,8 @@ def test_bytes_are_emitted_once_they_cannot_start_a_stop_string(text: bytes, sto
 def test_copy_head_copies_prompt_once_and_ignores_own_output() -> None:
     weights = make_random_weights(SMALL)
     weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -1
-    # Matches of at least three tokens dominate the logits, and shorter ones do not count.
-    weights.arrays["copy_head.match_logit"][:] = [-30, -30, -30, 15, 16, 17, 18, 19, 20]
+    # Matches of at least three tokens dominate the logits, and shorter ones hardly count.
+    weights.arrays["copy_head.match_logit"][:] = [-5, -5, -5, 15, 16, 17, 18, 19, 20]
     weights.arrays["copy_head.decay_logit"][:] = 9
     weights.arrays["copy_head.gain"][:] = 1
     prompt = [END_OF_TEXT, *TOKENIZER.encode("one time the name Zoë saw one time").tolist()]

@@ -100,7 +100,7 @@ def test_all_formats_give_the_same_result_and_keep_duplicates(run: Run, model: P
 def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None:
     (tmp_path / "x\udcff.bin").write_bytes(bytes(100))
     assert run("eval", model, "--data", tmp_path)[0] == run("eval", model, "--data", tmp_path / "nowhere")[0] == 8
-    (tmp_path / "text").write_bytes(b"x" * 1500)
+    (tmp_path / "text").write_bytes(b"".join(TEXT.split())[:1500])
     code, out, err = run("eval", model, "--data", tmp_path)
     assert code == 0 and "binary data" in err and "1,500 in 1 document" in out and "perplexity  undefined" in out
     exact, rounded = (
@@ -117,7 +117,7 @@ def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeyp
     runtime = Runtime(read_model(model))
     peaks = []
     for size in (6000, 30_000):  # Both exceed the sample from which the encoding is detected.
-        write_rows(tmp_path / "rows.jsonl", ["ab"] * size)
+        write_rows(tmp_path / "rows.jsonl", ["ab" * 10] * (size // 10))
         (tmp_path / "long.txt").write_bytes(b"ab " * size)
         tracemalloc.start()
         score = score_documents(runtime, (document.text for document in DocumentStream.scan(tmp_path, "body")))
