@@ -63,7 +63,7 @@ class Machine:
             "cuda, fp16, micro-batch 4, activation checkpointing, fused kernels",
         ),
         (
-            Machine(gpu="cuda", gpu_gb=12, has_triton=True),
+            Machine(gpu="cuda", gpu_gb=12.5, has_triton=True),
             "10b",
             "cuda, fp16, micro-batch 2, activation checkpointing, fused kernels",
         ),

@@ -9,11 +9,12 @@ from torch import Tensor
 from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes
 from benchmarks.model.support.gpu_speed import plan_for_t4
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.layers import compiled
+from spikemesh.lm.layers import compiled, copy_head
+from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.model.blocks import Embedding
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
+from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, memory
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
 from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
 from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
@@ -40,12 +41,17 @@ def compute_gradient(model: SpikingLM, tokenized: TokenizedText, precision: str)
 
 @pytest.mark.long
 @pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
-@pytest.mark.parametrize("changes", [{"fast_weight_heads": 0}, {"num_layers": 1}], ids=["deep", "fast_weights"])
+@pytest.mark.parametrize(
+    "changes", [{"fast_weight_heads": 0, "embedding_divisor": 1}, {"num_layers": 1}], ids=["deep", "fast_weights"]
+)
 @pytest.mark.usefixtures("without_kernels")
 def test_half_precision_gradient_matches_fp32(
     changes: dict[str, int], tokenized: TokenizedText, precision: str, min_cosine: float
 ) -> None:
-    """Depth and fast weights are tested apart. Rounding can change which keys win, and later blocks amplify that."""
+    """Depth is tested apart from the fast weights and the narrow output layer.
+
+    Rounding changes which keys win and which neurons fire. Later blocks amplify that, and fewer neurons average it less.
+    """
     model = make_model(CONFIG.replace(**changes), tokenized)
     (loss, actual), (expected_loss, expected) = (compute_gradient(model, tokenized, p) for p in (precision, "fp32"))
     assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
@@ -108,8 +114,12 @@ def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("checkpointing", [False, True])
-def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(checkpointing: bool) -> None:
+def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
+    checkpointing: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
+    for module in (copy_head, memory):  # The chunks shrink with the sequences, so that they hold as many logits.
+        monkeypatch.setattr(module, "COPY_CHUNK_TOKENS", COPY_CHUNK_TOKENS * 32 // 512)
     config, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
     peak_bytes = count_peak_bytes(config, train_config, plan)

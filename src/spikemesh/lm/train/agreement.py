@@ -35,8 +35,8 @@ MAX_ERROR = 0.4
 """The limits within which a device agrees with the CPU.
 
 They are loose, because rounding makes a few neurons near their threshold fire differently. On a CPU under autocast,
-the worst tensor of any preset was off by 4 % in fp16 and 12 % in bf16, and the worst of 50 random configs by 29 % in
-bf16. Matrix products that were a fifth too large gave 51 %.
+the worst tensor of a preset is off by about 6 % in bf16, and other configs may round worse. Matrix products that are a
+fifth too large exceed the limit.
 """
 
 
@@ -127,6 +127,8 @@ def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
         copy_length=config.copy_length,
     )
     model = initialize(small, tokens[:, :-1], seed=seed)
+    # With logits around 0, the terms in the gradient of the copy head's damping would cancel, and leave only noise.
+    model.head.w_out.weight.detach().abs_()
     return model.bfloat16().float()
 
 

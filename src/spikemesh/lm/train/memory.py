@@ -194,6 +194,6 @@ def _estimate_copy_head_bytes(config: ModelConfig, train_config: TrainConfig) ->
     num_ages = COPY_WINDOW if has_earlier_text else min(train_config.seq_len, COPY_WINDOW)
     num_tokens = min(train_config.seq_len, COPY_CHUNK_TOKENS)
     # Some of the tensors also cover the earlier tokens in which a match can start.
-    voter_bytes = (32 * num_tokens + 20 * config.copy_length) * num_ages
-    # The gradient of all logits, and the intermediate results of one chunk.
-    return voter_bytes + (4 * train_config.seq_len + 28 * num_tokens) * config.vocab_size
+    voter_bytes = (24 * num_tokens + 12 * config.copy_length) * num_ages
+    # The gradients of all logits before and after they are raised, and the intermediate results of one chunk.
+    return voter_bytes + (8 * train_config.seq_len + 24 * num_tokens) * config.vocab_size
