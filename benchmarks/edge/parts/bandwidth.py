@@ -11,13 +11,14 @@ from benchmarks.edge.parts.timing import (
     Turn,
     build_runtime_timer,
     build_timer,
-    split_text,
+    report_speed,
+    split_tokens,
     start_timer,
     start_timers,
-    summarize_speed,
 )
-from spikemesh.lm.data import take_spaced_sequences
-from spikemesh.lm.model import ModelWeights, iter_initial_tensors, write_model_file
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import TokenizedText, take_spaced_sequences
+from spikemesh.lm.model import ModelConfig, ModelWeights, iter_initial_tensors, write_model_file
 from spikemesh.lm.presets import load_preset
 
 PRESET = "1b"
@@ -25,7 +26,7 @@ TARGET_SHARE = 0.4
 BUFFER_BYTES = 1 << 30
 LOOPS = {"plain": (1, 0), "prefetching": (1, 2048), "two_streams": (2, 0), "four_streams": (4, 0)}
 """The number of streams and the prefetch distance in bytes, for `timers/memory.c`."""
-BYTES_PER_TURN = 64
+TOKENS_PER_TURN = 64
 
 
 def report_bandwidth(report: Report, text: bytes, folder: Path, *, num_turns: int) -> None:
@@ -33,17 +34,17 @@ def report_bandwidth(report: Report, text: bytes, folder: Path, *, num_turns: in
     runtime = build_runtime_timer(folder)
     memory = build_timer("memory", folder)
     path = folder / f"{PRESET}.int8.safetensors"
-    _write_untrained_model(path, text)
+    config = _write_untrained_model(path, text)
     commands = {name: [memory, str(BUFFER_BYTES), *map(str, loop)] for name, loop in LOOPS.items()}
     commands |= _list_scattered_loops(folder)
 
     model_turns = []
     loop_turns: dict[str, list[Turn]] = {name: [] for name in commands}
     with start_timer([runtime, path]) as model, start_timers(commands) as loops:
-        for piece in split_text(text, num_pieces=num_turns, piece_bytes=BYTES_PER_TURN):
+        for piece in split_tokens(config.tokenizer.encode(text), num_pieces=num_turns, length=TOKENS_PER_TURN):
             model_turns.append(model.take_turn(piece))
             for name, loop in loops.items():
-                loop_turns[name].append(loop.take_turn(b"\0" if name in LOOPS else piece[:16]))
+                loop_turns[name].append(loop.take_turn(piece[:1] if name in LOOPS else piece[:16]))
 
     loop_rates = {name: [turn.bytes_read_per_s for turn in turns] for name, turns in loop_turns.items()}
     for name in LOOPS:
@@ -56,9 +57,9 @@ def report_bandwidth(report: Report, text: bytes, folder: Path, *, num_turns: in
 
     model_rates = [turn.bytes_read_per_s for turn in model_turns]
     bytes_per_step = Spread.from_values([turn.num_bytes_read / turn.num_steps for turn in model_turns])
-    report.record(f"{PRESET}.speed", summarize_speed(model_turns), "bytes/s", note="untrained, int8, one core")
+    report_speed(report, f"{PRESET}.", model_turns, config.tokenizer, note="untrained, int8, one core")
     note = f"of a mapped file of {path.stat().st_size:,} bytes; the caches can hold some of them"
-    report.record(f"{PRESET}.weights_per_byte", bytes_per_step, "bytes", note=note)
+    report.record(f"{PRESET}.weights_per_token", bytes_per_step, "bytes", note=note)
     report.record(f"{PRESET}.weight_rate", Spread.from_values(model_rates), "bytes/s", note="")
     share = Spread.from_ratios(model_rates, loop_rates[best])
     report.at_least(f"{PRESET}.share", share, "of the bandwidth", target=TARGET_SHARE, note=f"against memory.{best}")
@@ -75,8 +76,11 @@ def _list_scattered_loops(folder: Path) -> dict[str, list[Path | str]]:
     return commands
 
 
-def _write_untrained_model(path: Path, text: bytes) -> None:
-    config = load_preset(PRESET).model
-    sample = take_spaced_sequences(np.frombuffer(text, np.uint8), num_sequences=4, seq_len=256)
+def _write_untrained_model(path: Path, text: bytes) -> ModelConfig:
+    """Write a model whose tokenizer is learned from `text`, and return its config."""
+    array = np.frombuffer(text, np.uint8)
+    config = add_tokenizer(load_preset(PRESET).model, array)
+    sample = take_spaced_sequences(TokenizedText(array, config.tokenizer), num_sequences=4, seq_len=256)
     weights = ModelWeights(config, dict(iter_initial_tensors(config, sample, seed=0)))
     write_model_file(path, weights.quantize("int8"))
+    return config

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.shipped import MAX_LOSS_DIFFERENCE, score_in_torch
-from benchmarks.model.quality.lab import BPB
+from benchmarks.edge.parts.shipped import BPB, MAX_LOSS_DIFFERENCE, score_in_torch
 from spikemesh.utils.units import nats_to_bits
 from tests.support.playground import launch_chromium, open_idle_worker, score_in_worker, serve_playground
 

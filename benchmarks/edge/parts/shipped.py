@@ -5,20 +5,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import torch
+import torch.nn.functional as F
+
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.timing import build_runtime_timer, split_text, start_timer, summarize_speed
-from benchmarks.model.quality.lab import BPB
-from benchmarks.model.quality.measurement import score
+from benchmarks.edge.parts.timing import build_runtime_timer, report_speed, split_tokens, start_timer
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
 from spikemesh.lm.model import SpikingLM, read_model_file
+from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.utils.units import nats_to_bits
+
+BPB = "bits per byte"
 
 TARGET_LOSS = 1.57
 MAX_LOSS_DIFFERENCE = 0.002
 MAX_FILE_BYTES = 8_000_000
 MAX_MEMORY_BYTES = 512_000
-BYTES_PER_TURN = 256
+TOKENS_PER_TURN = 128
+CHUNK_TOKENS = 2048
+"""torch scores a document in chunks of this size, and carries the state from each to the next."""
 
 
 def score_in_runtime(path: Path, documents: Sequence[bytes]) -> float:
@@ -27,11 +33,18 @@ def score_in_runtime(path: Path, documents: Sequence[bytes]) -> float:
     return nats_to_bits(totals.total_nats / totals.num_bytes)
 
 
+@torch.no_grad()
 def score_in_torch(path: Path, documents: Sequence[bytes]) -> float:
     """Like `score_in_runtime`, with the dequantized weights."""
     model = SpikingLM.from_weights(read_model_file(path))
-    total_bits = sum(score(model, document) * len(document) for document in documents)
-    return total_bits / sum(map(len, documents))
+    total_nats = 0.0
+    for document in documents:
+        tokens = torch.tensor([END_OF_TEXT, *model.config.tokenizer.encode(document).tolist()])
+        state = None
+        for inputs, targets in zip(tokens[:-1].split(CHUNK_TOKENS), tokens[1:].split(CHUNK_TOKENS), strict=True):
+            logits, state = model(inputs.unsqueeze(0), state)
+            total_nats += F.cross_entropy(logits[0], targets, reduction="sum").item()
+    return nats_to_bits(total_nats / sum(map(len, documents)))
 
 
 def report_shipped(report: Report, path: Path, documents: Sequence[bytes], folder: Path, *, num_turns: int) -> None:
@@ -46,12 +59,15 @@ def report_shipped(report: Report, path: Path, documents: Sequence[bytes], folde
 
 
 def _report_costs(report: Report, path: Path, text: bytes, folder: Path, num_turns: int) -> None:
-    pieces = split_text(text[COPY_WINDOW:], num_pieces=num_turns, piece_bytes=BYTES_PER_TURN)
+    tokenizer = read_model_file(path).config.tokenizer
+    tokens = tokenizer.encode(text)
+    pieces = split_tokens(tokens[COPY_WINDOW:], num_pieces=num_turns, length=TOKENS_PER_TURN)
     with start_timer([build_runtime_timer(folder), path]) as timer:
-        timer.take_turn(text[:COPY_WINDOW])
+        timer.take_turn(tokens[:COPY_WINDOW])
         turns = [timer.take_turn(piece) for piece in pieces]
     note = "all that sm_open allocates, without the stack"
     report.at_most("memory", turns[-1].num_memory_bytes, "bytes", target=MAX_MEMORY_BYTES, note=note)
-    report.record("speed", summarize_speed(turns), "bytes/s", note="one core, with the copy head's window full")
-    operations = sum(turn.num_operations for turn in turns) / sum(turn.num_steps for turn in turns)
+    report_speed(report, "", turns, tokenizer, note="one core, with the copy head's window full")
+    num_bytes = sum(tokenizer.count_bytes(turn.tokens) for turn in turns)
+    operations = sum(turn.num_operations for turn in turns) / num_bytes
     report.record("operations", operations, "per byte", note="one for each weight that an event reaches")

@@ -18,15 +18,16 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks import ROOT
-from benchmarks.common.report import Spread
+from benchmarks.common.report import Report, Spread
+from spikemesh.lm.tokenizer.bpe import Tokenizer, Tokens
 
 TIMERS = Path(__file__).parents[1] / "timers"
 RUNTIME = ROOT / "runtime"
 COMPILER = ("cc", "-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math")
 """The package builds the runtime with these options too, but for a whole class of CPUs."""
 
-REQUEST = struct.Struct("=II")
-REPLY = struct.Struct("=dQQQ1024s")
+REQUEST = struct.Struct("=III")
+REPLY = struct.Struct("=dQQQ")
 
 Command = Sequence[str | Path]
 Key = TypeVar("Key")
@@ -34,21 +35,26 @@ Key = TypeVar("Key")
 
 @dataclass(frozen=True)
 class Turn:
-    """The timed steps of one turn. A step of a model reads one byte of text. llama.cpp reports no counts.
+    """The timed steps of one turn. A step of a model reads one token. llama.cpp reports no counts.
 
     Attributes:
+        tokens: What these steps have read.
         num_bytes_read: The size of the weights that these steps have read.
         num_operations: Their synaptic operations.
         num_memory_bytes: What the runtime has allocated.
-        last_logits: The prediction after the turn's last byte.
+        last_logits: As many logits of the last step as were asked for.
     """
 
-    num_steps: int
+    tokens: Tokens
     cpu_s: float
     num_bytes_read: int
     num_operations: int
     num_memory_bytes: int
     last_logits: npt.NDArray[np.float32]
+
+    @property
+    def num_steps(self) -> int:
+        return len(self.tokens)
 
     @property
     def steps_per_s(self) -> float:
@@ -65,17 +71,17 @@ class Timer:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
 
-    def take_turn(self, text: bytes, *, num_untimed: int = 0) -> Turn:
-        """Have the program read `text`, and time all but its first `num_untimed` bytes."""
+    def take_turn(self, tokens: Tokens, *, num_untimed: int = 0, num_logits: int = 0) -> Turn:
+        """Have the program read `tokens`, and time all but the first `num_untimed` of them."""
         assert self._process.stdin is not None and self._process.stdout is not None
-        num_timed = len(text) - num_untimed
-        self._process.stdin.write(REQUEST.pack(num_untimed, num_timed) + text)
+        request = REQUEST.pack(num_untimed, len(tokens) - num_untimed, num_logits)
+        self._process.stdin.write(request + tokens.astype(np.uint16).tobytes())
         self._process.stdin.flush()
-        reply = self._process.stdout.read(REPLY.size)
-        if len(reply) < REPLY.size:
+        reply_size = REPLY.size + 4 * num_logits
+        reply = self._process.stdout.read(reply_size)
+        if len(reply) < reply_size:
             raise RuntimeError(f"{self._process.args} has stopped. Its message is above")
-        cpu_s, *counts, logits = REPLY.unpack(reply)
-        return Turn(num_timed, cpu_s, *counts, np.frombuffer(logits, np.float32))
+        return Turn(tokens[num_untimed:], *REPLY.unpack_from(reply), np.frombuffer(reply[REPLY.size :], np.float32))
 
 
 @contextmanager
@@ -100,17 +106,25 @@ def build_timer(name: str, folder: Path, options: Command = ()) -> Path:
     return program
 
 
-def build_runtime_timer(folder: Path) -> Path:
-    return build_timer("runtime", folder, ["-I", RUNTIME, RUNTIME / "spikemesh.c", "-lm"])
+def build_runtime_timer(folder: Path, runtime: Path = RUNTIME) -> Path:
+    """Compile the C runtime whose source is in `runtime` into `folder`, and return the program."""
+    return build_timer("runtime", folder, ["-I", runtime, runtime / "spikemesh.c", "-lm"])
 
 
-def split_text(text: bytes, *, num_pieces: int, piece_bytes: int) -> list[bytes]:
-    """Return consecutive pieces from the start of `text`. Raise `ValueError` if it is too short."""
-    if len(text) < num_pieces * piece_bytes:
-        raise ValueError(f"{num_pieces} turns need {num_pieces * piece_bytes} bytes of text, but there are {len(text)}")
-    return [text[index * piece_bytes : (index + 1) * piece_bytes] for index in range(num_pieces)]
+def split_tokens(tokens: Tokens, *, num_pieces: int, length: int) -> list[Tokens]:
+    """Return consecutive pieces from the start of `tokens`. Raise `ValueError` if there are too few."""
+    if len(tokens) < num_pieces * length:
+        raise ValueError(f"{num_pieces} turns need {num_pieces * length} tokens, but the text has {len(tokens)}")
+    return np.split(tokens[: num_pieces * length], num_pieces)
 
 
-def summarize_speed(turns: Sequence[Turn]) -> Spread:
-    """Return the steps per second."""
-    return Spread.from_values([turn.steps_per_s for turn in turns])
+def compute_text_speeds(turns: Sequence[Turn], tokenizer: Tokenizer) -> list[float]:
+    """Return the bytes of text per second in each turn."""
+    return [tokenizer.count_bytes(turn.tokens) / turn.cpu_s for turn in turns]
+
+
+def report_speed(report: Report, prefix: str, turns: Sequence[Turn], tokenizer: Tokenizer, *, note: str) -> None:
+    """Report a model's speed in bytes of text and in tokens, as `PREFIXspeed` and `PREFIXtoken_speed`."""
+    report.record(f"{prefix}speed", Spread.from_values(compute_text_speeds(turns, tokenizer)), "bytes/s", note=note)
+    token_speed = Spread.from_values([turn.steps_per_s for turn in turns])
+    report.record(f"{prefix}token_speed", token_speed, "tokens/s", note=note)

@@ -62,12 +62,12 @@ void start_turn(void) {
     position = 0;
 }
 
-const float *step(uint8_t byte) {
+const float *step(uint16_t token) {
     llama_batch_ext_clear(batch);
-    int32_t index = llama_batch_ext_add_token(batch, 0, byte);
+    int32_t index = llama_batch_ext_add_token(batch, 0, token);
     llama_batch_ext_set_pos(batch, index, &position);
     llama_batch_ext_set_output_logits(batch, index, true);
-    if (llama_process(context, LLAMA_PROCESS_TYPE_DECODE, batch) != 0) fail("llama.cpp cannot decode a byte");
+    if (llama_process(context, LLAMA_PROCESS_TYPE_DECODE, batch) != 0) fail("llama.cpp cannot decode a token");
     position++;
     return llama_get_logits(context);
 }

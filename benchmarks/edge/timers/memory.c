@@ -46,8 +46,8 @@ void open_contender(char **arguments) {
 
 void start_turn(void) {}
 
-const float *step(uint8_t byte) {
-    (void)byte;
+const float *step(uint16_t token) {
+    (void)token;
     size_t stream_chunks = num_chunks / num_streams;
     Vector sums = {0};
     for (size_t i = 0; i < stream_chunks; i++) {

@@ -1,4 +1,4 @@
-// Our runtime. The argument is a model file.
+// Our runtime. The argument is a model file. This file also compiles with the runtime of the earlier byte model.
 
 #include <fcntl.h>
 #include <sys/mman.h>
@@ -24,7 +24,7 @@ void open_contender(char **arguments) {
 // The model reads on, because a reset would leave its copy head less text to search.
 void start_turn(void) {}
 
-const float *step(uint8_t byte) { return sm_step(model, byte, false); }
+const float *step(uint16_t token) { return sm_step(model, token, false); }
 
 Counts get_counts(void) {
     sm_statistics statistics = sm_get_statistics(model);

@@ -31,8 +31,8 @@ void open_contender(char **arguments) {
 
 void start_turn(void) {}
 
-const float *step(uint8_t byte) {
-    (void)byte;
+const float *step(uint16_t token) {
+    (void)token;
     const size_t *rows = offsets[num_steps++ % NUM_CHOICES];
     size_t sum = 0;
     for (size_t first = 0; first < num_chosen; first += ROWS_AT_ONCE) {

@@ -4,19 +4,19 @@
 
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <time.h>
 
-// The bytes of the turn follow this.
+// The tokens of the turn follow this.
 typedef struct {
     uint32_t num_untimed;
     uint32_t num_timed;
+    uint32_t num_logits;
 } Request;
 
+// The first `num_logits` logits of the turn's last step follow this.
 typedef struct {
     double seconds;
     Counts counts;
-    float last_logits[NUM_LOGITS];
 } Reply;
 
 _Noreturn void fail(const char *message) {
@@ -30,21 +30,22 @@ static double get_cpu_seconds(void) {
     return (double)time.tv_sec + 1e-9 * (double)time.tv_nsec;
 }
 
-static Reply take_turn(Request request, const uint8_t *text) {
+static void take_turn(Request request, const uint16_t *tokens) {
     start_turn();
-    for (uint32_t i = 0; i < request.num_untimed; i++) step(*text++);
+    for (uint32_t i = 0; i < request.num_untimed; i++) step(*tokens++);
 
     const float *logits = NULL;
     Counts before = get_counts();
     double start = get_cpu_seconds();
-    for (uint32_t i = 0; i < request.num_timed; i++) logits = step(*text++);
+    for (uint32_t i = 0; i < request.num_timed; i++) logits = step(*tokens++);
     Reply reply = {.seconds = get_cpu_seconds() - start};
 
     reply.counts = get_counts();
     reply.counts.num_bytes_read -= before.num_bytes_read;
     reply.counts.num_operations -= before.num_operations;
-    if (logits) memcpy(reply.last_logits, logits, sizeof reply.last_logits);
-    return reply;
+    fwrite(&reply, sizeof reply, 1, stdout);
+    if (request.num_logits) fwrite(logits, sizeof *logits, request.num_logits, stdout);
+    fflush(stdout);
 }
 
 int main(int argc, char **argv) {
@@ -53,12 +54,10 @@ int main(int argc, char **argv) {
     Request request;
     while (fread(&request, sizeof request, 1, stdin) == 1) {
         size_t length = (size_t)request.num_untimed + request.num_timed;
-        uint8_t *text = malloc(length);
-        if (!text || fread(text, 1, length, stdin) != length) fail("cannot read the text of a turn");
-        Reply reply = take_turn(request, text);
-        free(text);
-        fwrite(&reply, sizeof reply, 1, stdout);
-        fflush(stdout);
+        uint16_t *tokens = malloc(length * sizeof *tokens);
+        if (!tokens || fread(tokens, sizeof *tokens, length, stdin) != length) fail("cannot read the tokens of a turn");
+        take_turn(request, tokens);
+        free(tokens);
     }
     return 0;
 }

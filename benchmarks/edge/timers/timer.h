@@ -1,8 +1,6 @@
 // timer.c is the main loop of every timed program. One other file of this folder defines these functions.
 #include <stdint.h>
 
-enum { NUM_LOGITS = 256 };
-
 typedef struct {
     uint64_t num_bytes_read;  // of the weights
     uint64_t num_operations;
@@ -15,8 +13,8 @@ void open_contender(char **arguments);
 // Is called before each turn, and is not timed.
 void start_turn(void);
 
-// Reads one byte, and returns the logits of the next one.
-const float *step(uint8_t byte);
+// Reads one token, and returns the logits of the next one.
+const float *step(uint16_t token);
 
 // Returns the totals of all steps so far, or zeros if the contender does not count.
 Counts get_counts(void);

@@ -1,1 +1,0 @@
-"""Trains and scores models for the `wikitext` and `scaling` benchmarks."""

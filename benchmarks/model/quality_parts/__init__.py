@@ -1,0 +1,1 @@
+"""Trains, scores and times the models of the `quality` benchmark."""

@@ -1,0 +1,106 @@
+"""A recipe is everything that determines one training run. This module has those from which the tuning starts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from spikemesh.lm.layers.connectivity import COPY_WINDOW
+from spikemesh.lm.model import ModelConfig
+from spikemesh.lm.train import TrainConfig
+
+Kind = Literal["spiking", "transformer"]
+
+TRIAL_S = 240
+"""The CPU time of a tuning trial."""
+WIDTH_STEP = 32
+"""Widths are multiples of this, because vector instructions and the quantized formats of llama.cpp work in blocks."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """A model, its optimizer and its budget.
+
+    Attributes:
+        model: The model's shape, without merges. Those are learned from the corpus, as `spikemesh init` does. A
+            transformer uses only `vocab_size`, `d_model`, `d_ff`, `num_layers` and `copy_length`.
+        train: The batch shape and the optimizer. Its numbers of rounds and steps are not used. A transformer attends
+            within a window of `seq_len` tokens.
+        cpu_s: The CPU time to train for, on one thread. The learning rate decays over this time.
+    """
+
+    kind: Kind
+    model: ModelConfig
+    train: TrainConfig
+    cpu_s: int
+    seed: int = 0
+
+    def change(self, **values: Any) -> Recipe:
+        """Return a copy with other values for some keys of the two configs."""
+        model_values = {key: value for key, value in values.items() if key in ModelConfig.__struct_fields__}
+        train_values = {key: value for key, value in values.items() if key not in model_values}
+        return replace(self, model=self.model.replace(**model_values), train=self.train.replace(**train_values))
+
+    def change_width(self, d_model: float) -> Recipe:
+        """Return a copy of about that width, with proportionally many hidden units."""
+        d_ff = self.model.d_ff * d_model / self.model.d_model
+        return self.change(d_model=_round_to_step(d_model), d_ff=_round_to_step(d_ff))
+
+    def change_seq_len(self, seq_len: int) -> Recipe:
+        """Return a copy with another sequence length. Its spans of sequences still fill the copy head's window."""
+        return self.change(seq_len=seq_len, tbptt_sequences=max(1, round(COPY_WINDOW / seq_len)))
+
+    def scale_to(self, cpu_s: int) -> Recipe:
+        """Return the recipe for another budget. An hour instead of a trial doubles the width and the tokens per step.
+
+        The parameters should grow with the square root of the time (Hoffmann et al. 2022), and so the width with its
+        fourth root. The learning rate can stay, because that of each matrix is divided by the matrix's width.
+        """
+        growth = (cpu_s / self.cpu_s) ** 0.25
+        recipe = replace(self, cpu_s=cpu_s).change_width(self.model.d_model * growth)
+        recipe = recipe.change(num_layers=round(self.model.num_layers * growth**0.5))
+        if self.kind == "transformer":  # The longer it trains, the more use it makes of a long window.
+            return recipe.change_seq_len(_round_to_step(self.train.seq_len * growth))
+        return recipe.change(batch_size=round(self.train.batch_size * growth))
+
+    def to_dict(self) -> dict[str, Any]:
+        configs = {"model": self.model.to_dict(), "train": self.train.to_dict()}
+        return {"kind": self.kind, "cpu_s": self.cpu_s, "seed": self.seed, **configs}
+
+
+def _round_to_step(size: float) -> int:
+    return WIDTH_STEP * round(size / WIDTH_STEP)
+
+
+SPIKING = Recipe(
+    kind="spiking",
+    model=ModelConfig(vocab_size=2048, d_model=128, d_ff=256, num_layers=2, density=0.5, fast_weight_heads=2),
+    train=TrainConfig(
+        batch_size=8,
+        seq_len=64,
+        tbptt_sequences=16,
+        learning_rate=0.006,
+        lr_base_fan_in=100,
+        embedding_lr_mult=8.0,
+        depth_lr_exponent=1.0,
+        warmup_ratio=0.02,
+        weight_decay=0.05,
+    ),
+    cpu_s=TRIAL_S,
+)
+
+TRANSFORMER = Recipe(
+    kind="transformer",
+    model=ModelConfig(vocab_size=SPIKING.model.vocab_size, d_model=96, d_ff=256, num_layers=2),
+    train=TrainConfig(
+        batch_size=4,
+        seq_len=128,
+        tbptt_sequences=8,
+        learning_rate=0.003,
+        lr_base_fan_in=100,
+        embedding_lr_mult=20.0,
+        warmup_ratio=0.02,
+        weight_decay=0.1,
+    ),
+    cpu_s=TRIAL_S,
+)
