@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.model.quality_parts import byte_model
 from spikemesh.swarm.sync.gossip import GossipConfig
 
 ROOT = Path(__file__).parent.parent
@@ -36,8 +37,6 @@ LABEL_SKEW = "different_data.label_skew:{letters,curves}.workers{2,3}"
 APART = "{1,4,12}_rounds"
 FROM_START = "partitions.long:1+1.from_start.{4,12,16,17,48}_rounds"
 SOAK = "soak.seed{1,2}"
-OUR_FILES = "edge.llama:spiking.{1,4}M.int{8,4}"
-GGUF_FILES = "edge.llama:aided.{1,4}M.Q{8,4}_0"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
 ROWS = {
@@ -80,11 +79,6 @@ ROWS = {
     "Its loss on x86-64, difference from torch (bpb)": ("edge.shipped:loss.difference", ".5f"),
     "The same on ARM under qemu, for the first 50 kB (bpb)": ("edge.arm:arm.loss.difference", ".5f"),
     "The same in Chromium (bpb)": ("edge.chromium:chromium.loss.difference", ".5f"),
-    "Loss of the spiking model (bpb)": (f"{OUR_FILES}.loss", "bpb"),
-    "Loss of the transformer with aids (bpb)": (f"{GGUF_FILES}.loss", "bpb"),
-    "Speed of the spiking model (bytes/s)": (f"{OUR_FILES}.speed", ",.0f"),
-    "Speed of the transformer's layers (bytes/s)": (f"{GGUF_FILES}.speed", ",.0f"),
-    "Speedup over the fastest transformer whose loss is no higher": (f"{OUR_FILES}.speedup", ".1f"),
     "Weight bytes of `1b` read per second, relative to sequential reading (%)": ("edge.bandwidth:1b.share", "%"),
     "Mutated model files under AddressSanitizer and UBSan": ("edge.fuzzing:fuzzing.files", ",.0f"),
     "Findings in these files": ("edge.fuzzing:fuzzing.findings", ".0f"),
@@ -142,16 +136,7 @@ ROWS = {
     "`1b-deep`": ("depth.preset:loss.{before,after}", "bpb"),
     "Width 48": ("depth.narrow:loss.{before,after}", "bpb"),
     "Width 48 with frozen blocks": ("depth.narrow:loss.{before,frozen}", "bpb"),
-    "Events of up to 127 units (7 bits)": ("wikitext.parts:max_event.127", "bpb"),
-    "Events of up to 15 units (4 bits, the default)": ("wikitext.parts:max_event.15", "bpb"),
-    "Events of up to 7 units (3 bits)": ("wikitext.parts:max_event.7", "bpb"),
-    "Without norms": ("wikitext.parts:without.norm", "bpb"),
-    "Without fast weights": ("wikitext.parts:without.fast_weights", "bpb"),
-    "Without the gate": ("wikitext.parts:without.gate", "bpb"),
-    "Without leaks, so that neurons keep no potential": ("wikitext.parts:without.leak", "bpb"),
-    "0.25 M parameters": ("scaling.0.25M:layers{1,4,8}.loss", "bpb"),
-    "1 M parameters": ("scaling.1M:layers{1,4,8}.loss", "bpb"),
-    "4 M parameters": ("scaling.4M:layers{1,4}.loss", "bpb"),
+    "Bytes per token": ("quality.tokens:vocabulary{1024,2048,4096,8192,16384}", ".2f"),
 }
 
 # Phrases in the page's prose, with the pattern and format of their figures.
@@ -193,12 +178,6 @@ PHRASES = {
     "would train on {} bytes/s": ("gpu_step:10b.fused.speed", ",.0f"),
     "trained `1b` on {} MB": ("billion.swarm:trained", ".1 MB"),
     "All three ended with {} digest": ("billion.swarm:digests", ".0f"),
-    "four blocks beat one by {} bpb": ("scaling.1M:depth_gain", "bpb"),
-    "keeps {} of its potential per byte": ("wikitext:spiking.1M.beta.p50", ".2f"),
-    "keep between {} and {}": ("wikitext:spiking.1M.beta.{p5,p95}", ".2f"),
-    "has a test loss of {} bpb": ("wikitext:binary.loss", "bpb"),
-    "needs {} % of the operations": ("wikitext:ratio.1M.operations", "%"),
-    "its loss is {} times as high, which": ("wikitext:ratio.1M.loss", ".3f"),
 }
 
 # The same for the claims page.
@@ -218,17 +197,14 @@ CLAIM_PHRASES = {
     "followed in {} MB": ("ten_billion.run:follower.memory", "MB"),
 }
 
-WIKITEXT_ROWS = {
-    **{f"Spiking, {size} M": f"spiking.{size}M" for size in (0.25, 1)},
-    **{f"Transformer with aids, {size} M": f"aided.{size}M" for size in (0.25, 1)},
-    **{f"Plain transformer, {size} M": f"plain.{size}M" for size in (0.25, 1)},
+# These rows quote models that only an earlier commit can train.
+EARLIER_ROWS = {
+    "Spiking model that reads bytes": byte_model.LOSS,
+    "Best transformer that reads bytes": byte_model.TRANSFORMER_LOSS,
 }
-WIKITEXT_COLUMNS = {"loss": "bpb", "operations": ",.0f", "training": ".0f"}
 
 MISSED_TARGETS = (
     "edge.bandwidth:1b.share",
-    "edge.llama:spiking.4M.int{8,4}.speedup",
-    "wikitext:ratio.1M.loss",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed1.wall_seconds",
@@ -281,16 +257,14 @@ def test_table_row_matches_the_results(label: str) -> None:
         assert {cell.lstrip("≤≥ ")} == ({format_figure(x["target"], x["unit"], style) for x in lines} or {""})
 
 
-@pytest.mark.parametrize(("label", "name"), WIKITEXT_ROWS.items())
-def test_wikitext_row_matches_the_results(label: str, name: str) -> None:
-    assert CELLS[label] == [
-        format_values(f"wikitext:{name}.{key}", style)[0] for key, style in WIKITEXT_COLUMNS.items()
-    ]
+@pytest.mark.parametrize(("label", "loss"), EARLIER_ROWS.items())
+def test_earlier_row_matches_the_benchmarks_reference(label: str, loss: float) -> None:
+    assert CELLS[label] == [f"{loss:.3f}"]
 
 
 def test_every_row_with_figures_is_checked() -> None:
     labels = [label.strip() for label, first, *_ in TABLE_ROWS if re.fullmatch(r"-?[\d.,* ]+", first)]
-    assert sorted(labels) == sorted([*ROWS, *WIKITEXT_ROWS])
+    assert sorted(labels) == sorted([*ROWS, *EARLIER_ROWS])
 
 
 @pytest.mark.parametrize("phrase", PHRASES)

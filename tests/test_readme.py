@@ -60,17 +60,13 @@ def test_results_table_matches_the_committed_benchmarks() -> None:
     spread_s = read_result("swarm_scale", "nodes10000.periods_to_99") * GossipConfig().period_s
     merge_s = read_result("merge_checkpoints.avx2", "shape.ours.wall")
     merge_mb = read_result("merge_checkpoints.avx2", "shape.ours.peak_memory") / 1e6
-    spiking = read_result("wikitext", "spiking.1M.loss")
-    transformer = read_result("wikitext", "aided.1M.loss")
     assert re.findall(r"^\| [^|]+ \| (\d[^|]+) \|$", README, re.MULTILINE) == [
         f"{merged:.3f} (one worker: {alone:.3f}; centralized: {centralized:.3f})",
         f"{compression:.0f} times smaller than fp32",
         f"{spread_s:.1f} s",
         f"{merge_s:.0f} s, in {merge_mb:.0f} MB of memory",
-        f"{spiking:.3f} (comparable transformer: {transformer:.3f})",
     ]
 
 
 def test_figures_in_the_prose_match_the_committed_benchmarks() -> None:
     assert f"for {read_result('billion.swarm', 'minutes'):.0f} minutes" in README
-    assert f"needs {100 * read_result('wikitext', 'ratio.1M.operations'):.0f} % of" in README
