@@ -22,7 +22,7 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.report import Report
-from benchmarks.model.quality.corpora import Books
+from benchmarks.model.quality_parts.corpora import Books
 from benchmarks.model.support.gpu_counter import count_peak_bytes, extrapolate_costs
 from benchmarks.model.support.gpu_speed import T4, Cost, add_costs, plan_for_t4
 from benchmarks.model.support.host_waits import report_host_waits
