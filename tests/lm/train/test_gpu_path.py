@@ -42,16 +42,13 @@ def compute_gradient(model: SpikingLM, tokenized: TokenizedText, precision: str)
 @pytest.mark.long
 @pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
 @pytest.mark.parametrize(
-    "changes", [{"fast_weight_heads": 0, "embedding_divisor": 1}, {"num_layers": 1}], ids=["deep", "fast_weights"]
+    "changes", [{"fast_weight_heads": 0, "num_layers": 2}, {"num_layers": 1}], ids=["deep", "fast_weights"]
 )
 @pytest.mark.usefixtures("without_kernels")
 def test_half_precision_gradient_matches_fp32(
     changes: dict[str, int], tokenized: TokenizedText, precision: str, min_cosine: float
 ) -> None:
-    """Depth is tested apart from the fast weights and the narrow output layer.
-
-    Rounding changes which keys win and which neurons fire. Later blocks amplify that, and fewer neurons average it less.
-    """
+    """Depth and fast weights are tested apart. Rounding can change which keys win, and later blocks amplify that."""
     model = make_model(CONFIG.replace(**changes), tokenized)
     (loss, actual), (expected_loss, expected) = (compute_gradient(model, tokenized, p) for p in (precision, "fp32"))
     assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
