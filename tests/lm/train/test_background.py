@@ -19,6 +19,7 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.data.documents import Bytes
@@ -90,7 +91,7 @@ class Session:
                 self.records = sorted(self.node.ledger.records, key=lambda record: record.body.seq)
                 self.merged = self.read_merged()
 
-    def _step(self, model: torch.nn.Module, optimizer: AdamW, step: int, lr: float) -> float:
+    def _step(self, model: torch.nn.Module, optimizer: AdamW, step: int, lr: float) -> StepReport:
         self.actions.pop(step, lambda: None)()
         if optimizer.num_steps == 0:
             self.fresh_starts.append(ParameterVector(model)[:])
@@ -100,7 +101,7 @@ class Session:
         with torch.no_grad():
             optimizer.step(lr)
         self.learning_rates.append(lr)
-        return 1.0
+        return StepReport(loss=1.0, num_tokens=CONFIG.seq_len, num_bytes=CONFIG.seq_len)
 
     def read_merged(self) -> Floats:
         return self.node.ledger.materialize(self.node.ledger.replica.accumulator)[:]

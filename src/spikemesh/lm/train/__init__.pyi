@@ -1,14 +1,13 @@
 from .adamw import AdamW
 from .config import TrainConfig
 from .device import DevicePlan, plan_training
-from .evaluation import EVAL_BYTES, EVAL_SEQUENCE_BYTES, evaluate_loss, held_out_loss
+from .evaluation import EVAL_BYTES, evaluate_loss, held_out_loss
 from .ngram_baseline import bigram_loss
 from .tbptt import TBPTTRunner
 from .trainer import Trainer
 
 __all__ = [
     "EVAL_BYTES",
-    "EVAL_SEQUENCE_BYTES",
     "AdamW",
     "DevicePlan",
     "TBPTTRunner",
