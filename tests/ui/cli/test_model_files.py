@@ -18,9 +18,10 @@ from spikemesh import merge
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.model import ModelConfig, initialize
+from spikemesh.lm.model import ModelConfig, initialize, write_model_file
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.hang import HANG_S
+from tests.lm.inference.handmade import make_reciting_model
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run
 
@@ -77,6 +78,17 @@ def test_prompts_file_has_one_prompt_per_line(
         assert run("generate", parents[0], "--prompts", "-", *options) == (0, expected, "")
     lines = run("generate", parents[0], "--prompts", tmp_path / "prompts", "--json", *options)[1].splitlines()
     assert "".join(f"{one['prompt']}{one['text']}\n" for one in map(json.loads, lines)) == expected
+
+
+def test_speed_is_given_in_bytes_and_tokens(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "model.safetensors"
+    write_model_file(path, make_reciting_model(TOKENIZER, {b"": b" the", b" the": b" self", b" self": b""}))
+    result = json.loads(run("generate", path, "--prompt", " t", "--json")[1])
+    assert result["text"] == "he self"
+    assert result["bytes_per_second"] / result["tokens_per_second"] == pytest.approx(7 / 2)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    _, out, err = run("generate", path, "--prompt", " t")
+    assert out == " the self\n" and "bytes/s" in err and "tokens/s" in err
 
 
 def test_terminal_output_is_whole_characters_without_control_codes(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
