@@ -135,7 +135,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.train": _layer(
         "training runs without a network, once its dataset is loaded",
-        f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.layers lm.model lm.data",
+        f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer lm.layers lm.model lm.data",
         "numpy torch msgspec",
         "bitsandbytes",
     ),

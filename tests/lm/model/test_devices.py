@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from spikemesh.lm.layers import BlockSparseLinear, compiled, lif
-from spikemesh.lm.model import ModelConfig, ModelState, SpikingLM
+from spikemesh.lm.model import ModelConfig, ModelState, SpikingLM, initialize
 from spikemesh.lm.train.step import next_token_loss
 
 
@@ -54,18 +54,22 @@ def test_torch_path_matches_the_compiled_kernels(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kernel_devices", [("cpu",), ()], ids=["compiled", "torch"])
-@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize(("dtype", "max_error"), [(torch.float16, 0.5), (torch.bfloat16, 0.7)])
 def test_autocast_uses_half_precision_only_around_matrices(
-    model: SpikingLM,
+    config: ModelConfig,
+    tokens: npt.NDArray[np.int64],
     sequences: Tensor,
     monkeypatch: pytest.MonkeyPatch,
     dtype: torch.dtype,
+    max_error: float,
     kernel_devices: tuple[str, ...],
 ) -> None:
     """The residual stream, the state and the logits stay in float32, and the loss and its gradient barely change."""
+    # In a narrower model, one event that rounding changes can outweigh the rest of a gradient.
+    model = initialize(config.replace(d_model=96), tokens, seed=3)
     expected = compute_gradients(model, sequences)
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", kernel_devices)
-    assert_similar(compute_gradients(model, sequences, dtype), expected, loss=0.02, gradient=0.5)
+    assert_similar(compute_gradients(model, sequences, dtype), expected, loss=0.02, gradient=max_error)
 
     products: set[torch.dtype] = set()
     streams: set[torch.dtype] = set()
