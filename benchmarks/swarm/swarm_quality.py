@@ -21,8 +21,9 @@ from typing import Any
 from benchmarks.common.report import Report
 from spikemesh.lm.presets import DEFAULT_PRESET
 
-MAX_LOSS_BPB = 1.486
-"""The loss of the last demo whose model read bytes."""
+MAX_LOSS_BPB = 1.52
+MAX_MEAN_LOSS_BPB = 1.486
+"""The mean loss of two seeds when the model still read bytes. With tokens, it must be no higher."""
 MAX_WORKER_BYTES = 1_081_344
 """The training bytes of the busiest worker at commit 3c2b780f. The loss target applies to a run of this length."""
 
@@ -94,6 +95,9 @@ def main() -> int:
             report_demo(report, f"seed{seed}", run)
             merged += run["loss_nats"]
             centralized += run["baselines"]["centralized"]["loss_nats"]
+    mean_bpb = merged / len(report.arguments.seeds) / math.log(2)
+    target = MAX_MEAN_LOSS_BPB if report.arguments.preset == DEFAULT_PRESET else None
+    report.at_most("mean_loss", mean_bpb, "bits per byte", target=target, note="of the merged models")
     report.at_most(
         "loss_ratio",
         merged / centralized,

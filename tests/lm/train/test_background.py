@@ -249,7 +249,7 @@ def test_error_of_a_job_ends_the_loop(make_session: MakeSession) -> None:
 
 def test_withheld_update_also_discards_the_steps_after_it(make_session: MakeSession, initial_weights: Floats) -> None:
     session = make_session()
-    session.actions[5] = lambda: session.trainer.model.embedding.bytes.detach().fill_(np.nan)
+    session.actions[5] = lambda: session.trainer.model.embedding.weight.detach().fill_(np.nan)
     session.run()
     assert [record.body.round for record in session.records] == [2, 3]
     assert session.trainer.learner.step == CONFIG.num_steps + LAG_STEPS
