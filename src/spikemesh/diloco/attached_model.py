@@ -106,8 +106,8 @@ class ModelDescription:
         for key in LORA_SCALING_KEYS:
             own = self.lora_config.get(key, "null")
             if _parse_json(own) != _parse_json(genesis.model.get(key, "null")):
-                theirs = f"{genesis.model.get(key)!s:.1024}"
-                raise ModelMismatch(f"the run's LoRA adapter has {key}={theirs}, but yours has {own}.")
+                expected = f"{genesis.model.get(key)!s:.1024}"
+                raise ModelMismatch(f"the run's LoRA adapter has {key}={expected}, but yours has {own}.")
 
     def _check_base_model(self, genesis: Genesis) -> None:
         """Accept frozen parameters with other values only if they are few, and the run can replace them."""

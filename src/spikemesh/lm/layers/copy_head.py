@@ -69,7 +69,7 @@ class CopyHead(nn.Module):
             return output
         outputs = []
         end = len(tokens) - len(logits)
-        for chunk in logits.split(COPY_CHUNK_TOKENS):
+        for chunk in torch.split(logits, COPY_CHUNK_TOKENS):
             end += len(chunk)
             outputs.append(call_with_recomputation(compute_copy_head, chunk, tokens[:end], *factors))
         return torch.cat(outputs)

@@ -111,7 +111,7 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
         self._check_density()
         self._check_sizes()
 
-    def __rich_repr__(self) -> list[tuple[str, object]]:  # type: ignore[override]
+    def __rich_repr__(self) -> list[tuple[str, object]]:
         """Return the fields to display. The tokenizer stands in for its merges, which would fill many pages."""
         fields: dict[str, object] = {**self.to_dict(), "merges": self.tokenizer}
         return list(fields.items())

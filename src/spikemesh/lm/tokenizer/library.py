@@ -36,7 +36,7 @@ def learn_tokenizer(sample: Iterable[bytes], vocab_size: int) -> Tokenizer:
 
     spellings = _spell_bytes()
     learner = tokenizers.Tokenizer.from_str(json.dumps(_describe({}, [])))
-    trainer = tokenizers.trainers.BpeTrainer(  # type: ignore[no-untyped-call]
+    trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=vocab_size - 1,  # It does not know the end-of-text token.
         min_frequency=MIN_FREQUENCY,
         initial_alphabet=spellings,
