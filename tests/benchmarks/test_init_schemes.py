@@ -11,10 +11,11 @@ import torch
 from torch import Tensor
 
 from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
-from spikemesh.lm.data import sample_batch
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.model import ModelConfig
+from spikemesh.lm.tokenizer import Tokenizer
 
-TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
+TEXT = TokenizedText(np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8), Tokenizer())
 TOKENS = sample_batch(TEXT, seed=0, step=0, batch_size=8, seq_len=128)
 CONFIG = ModelConfig(d_model=64, d_ff=64, density=0.5, gate=False, block_rate=0.3)
 
