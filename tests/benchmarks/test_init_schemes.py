@@ -20,8 +20,8 @@ TOKENS = sample_batch(TEXT, seed=0, step=0, batch_size=8, seq_len=128)
 CONFIG = ModelConfig(d_model=64, d_ff=64, density=0.5, gate=False, block_rate=0.3)
 
 
-def record_initial_spikes(scheme: Scheme) -> dict[str, Tensor]:
-    return record_spikes(initialize_with_scheme(scheme, CONFIG, TOKENS, seed=0), torch.from_numpy(TOKENS))
+def record_initial_spikes(scheme: Scheme, seed: int = 0) -> dict[str, Tensor]:
+    return record_spikes(initialize_with_scheme(scheme, CONFIG, TOKENS, seed=seed), torch.from_numpy(TOKENS))
 
 
 @pytest.mark.parametrize("scheme", Scheme)
@@ -32,6 +32,9 @@ def test_only_calibrated_neurons_fire_at_the_target_rate(scheme: Scheme) -> None
 
 
 def test_balancing_lowers_the_measured_drift() -> None:
-    calibrated = compute_relative_drift(CONFIG, record_initial_spikes(Scheme.CALIBRATED))
-    balanced = compute_relative_drift(CONFIG, record_initial_spikes(Scheme.BALANCED))
-    assert balanced < 0.8 * calibrated
+    """The drift of so small a model varies between seeds, so three are added up."""
+
+    def measure_drift(scheme: Scheme) -> float:
+        return sum(compute_relative_drift(CONFIG, record_initial_spikes(scheme, seed)) for seed in range(3))
+
+    assert measure_drift(Scheme.BALANCED) < 0.8 * measure_drift(Scheme.CALIBRATED)

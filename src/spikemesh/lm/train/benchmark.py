@@ -67,7 +67,7 @@ def measure_device(
         accumulator = GradientAccumulator(plan)
         optimizer = AdamW(model, train_config)
     runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
-    reports = []
+    losses = []
     seconds = []
     progress.begin("training", 1 + num_steps, "steps")
     for step in range(1 + num_steps):
@@ -76,7 +76,8 @@ def measure_device(
             report = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
         _ = meter.mean_rate  # The trainer reads it too. That waits for the device to finish the step.
         seconds.append(time.perf_counter() - start_s)
-        reports.append(report)
+        assert report.loss is not None
+        losses.append(report.loss)
         progress.advance(1)
     tokens_per_s = train_config.batch_size * train_config.seq_len / statistics.median(seconds[1:])
     return DeviceReport(
@@ -85,8 +86,8 @@ def measure_device(
         bytes_per_s=tokens_per_s * text.bytes_per_token,
         peak_bytes=_get_peak_bytes(plan.device),
         estimated_bytes=accumulator.plan.estimate_bytes(config, train_config),
-        first_loss_bpb=nats_to_bits(reports[0].loss),
-        last_loss_bpb=nats_to_bits(reports[-1].loss),
+        first_loss_bpb=nats_to_bits(losses[0]),
+        last_loss_bpb=nats_to_bits(losses[-1]),
     )
 
 
