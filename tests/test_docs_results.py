@@ -207,6 +207,7 @@ EARLIER_ROWS = {
 
 MISSED_TARGETS = (
     "edge.bandwidth:1b.share",
+    "gpu_step.step:1b.fused.traffic",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed1.wall_seconds",

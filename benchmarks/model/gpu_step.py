@@ -35,6 +35,7 @@ PRESETS = "1b", "10b"
 SPEEDS_PATH = ROOT / "src/spikemesh/lm/presets/t4_speeds.json"
 TARGETS = {
     "1b.fused.speed": 17_000,
+    "1b.fused.traffic": 140e9,
     "1b.fused.launches": 4000,
     "1b.fused.synchronizations": 3,
     "10b.fused.memory.estimate": 13e9,

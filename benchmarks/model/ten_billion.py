@@ -80,7 +80,7 @@ TARGETS_1B = {
     "memory": 3e9,
     "folder": 3.5e9,
     "follower.memory": 1e9,
-    "file.float": 360e6,
+    "file.float": 350e6,
     "file.int8": 100e6,
     "file.int4": 55e6,
     "generate.int8.memory": 400e6,
