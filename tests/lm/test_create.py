@@ -16,13 +16,15 @@ import spikemesh
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.create import (
     CALIBRATION_SEQUENCES,
+    add_tokenizer,
     estimate_init_bytes,
     get_max_calibration_length,
     store_initial_weights,
 )
+from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.evaluator import make_evaluator
 from spikemesh.lm.loading import read_model, read_model_config
-from spikemesh.lm.model import ModelWeights, initialize, write_model_file
+from spikemesh.lm.model import ModelConfig, ModelWeights, initialize, write_model_file
 from spikemesh.lm.model_functions import RASTER_LAYERS, sample_model
 from spikemesh.lm.presets import PRESET_NAMES, find_closest_preset, load_preset
 from spikemesh.run.config.node_config import NodeConfig
@@ -112,6 +114,20 @@ def test_init_learns_a_tokenizer_and_warns_if_it_is_small(
     code, out, _ = run("init", tmp_path / "command", *options)
     assert code == 0 and f"{num_tokens} tokens" in out and (advice in out) != is_filled
     assert read_model(tmp_path / "command").config == config
+
+
+def test_no_token_spans_two_documents() -> None:
+    rows = ConcatenatedText([b"red", b"green", b"blue"] * 100)
+    tokenizer = add_tokenizer(ModelConfig(vocab_size=300), rows).tokenizer
+    assert {b"red", b"green", b"blue"} <= set(tokenizer.token_bytes)
+    assert all(token in b"red green blue" for token in tokenizer.token_bytes[257:])
+
+
+def test_init_from_says_how_the_kept_tokenizer_suits_the_data(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    data = tmp_path / "text.txt"
+    data.write_text("我们在这里。" * 500, encoding="utf-8")
+    code, out, _ = run("init", tmp_path / "run", "--from", "storybook", "--data", data)
+    assert code == 0 and "1.00 bytes per token" in out and "without --from" in out
 
 
 @pytest.mark.parametrize("merges", [OTHER_TOKENIZER.to_base64(), ""], ids=["other merges", "no merges"])

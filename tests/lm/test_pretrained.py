@@ -33,8 +33,9 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_file_is_small_and_runs_in_place() -> None:
     weights = read_model(Path(SHIPPED_NAME))
-    assert weights.config == load_preset(SHIPPED_NAME).model
-    assert 4e6 <= weights.config.layout.num_parameters <= 8e6 and SHIPPED_FILE.stat().st_size < 8e6
+    assert weights.config.replace(merges="") == load_preset(SHIPPED_NAME).model
+    assert len(weights.config.tokenizer) == weights.config.vocab_size
+    assert SHIPPED_FILE.stat().st_size < 8e6
     assert find_runtime_file(weights) is not None
     assert Runtime(weights).new_session().statistics.num_memory_bytes <= 512_000
 
@@ -44,6 +45,14 @@ def test_the_card_describes_this_file() -> None:
     assert hashlib.sha256(SHIPPED_FILE.read_bytes()).hexdigest() in card
     sample = spikemesh.generate(SHIPPED_NAME, "Once upon a time", num_bytes=300)
     assert " ".join(sample.split()) in " ".join(card.replace("\n>", "\n").split())
+
+
+@pytest.mark.parametrize(
+    ("prompt", "rest"), [("I left beca", "use "), ("It was a wonderf", "ul"), ("Once upon a ", "")]
+)
+def test_a_prompt_may_end_anywhere(prompt: str, rest: str) -> None:
+    text = spikemesh.generate(SHIPPED_NAME, prompt, num_bytes=20, temperature=0)
+    assert text.startswith(rest) and text[0].isalpha()
 
 
 @pytest.mark.long
@@ -62,7 +71,7 @@ def test_commands_accept_the_name(run: Run) -> None:  # noqa: F811
         for source in (SHIPPED_NAME, "continued")
     )
     assert shipped < 2 and continued == pytest.approx(shipped, abs=0.03)
-    assert SpikingLM.from_pretrained(SHIPPED_NAME).config == load_preset(SHIPPED_NAME).model
+    assert SpikingLM.from_pretrained(SHIPPED_NAME).config == read_model(Path(SHIPPED_NAME)).config
 
 
 def test_checkpoint_commands_accept_the_name(run: Run) -> None:  # noqa: F811

@@ -27,7 +27,7 @@ from spikemesh.diloco.attached_run import continue_attached_run, is_attached_sou
 from spikemesh.errors import MissingPackage
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces, take_spaced_sequences
 from spikemesh.lm.data.corpus import DEFAULT_COLUMN
-from spikemesh.lm.dataset import STANDARD_LIBRARY
+from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_tokens
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.inheritance import PretrainedModel, inherit_dataset, inherit_options
 from spikemesh.lm.loading import ARCHITECTURE, find_source_run
@@ -41,6 +41,7 @@ from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
+from spikemesh.notices import Notice
 from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, check_new_run
 from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.create import (
@@ -119,12 +120,14 @@ def create_requested_run(
     progress: Progress = SILENT,
     on_dataset: Callable[[Corpus], None] = lambda _: None,
     on_tokenizer: Callable[[TokenizerFit], None] = lambda _: None,
+    on_kept_tokenizer: Callable[[Notice], None] = lambda _: None,
 ) -> Inheritance | None:
     """Create a run from new weights, from a trained model or from an attached run. The quick checks come first.
 
     Args:
         on_dataset: Receives the node's dataset once it is loaded, unless the node uses the default one.
         on_tokenizer: Receives the figures of the tokenizer, if the run starts from new weights.
+        on_kept_tokenizer: Receives a notice of how a trained model's tokenizer suits the node's dataset.
 
     Returns:
         What the run has inherited, if it continues from a trained spiking model.
@@ -149,6 +152,8 @@ def create_requested_run(
     options, corpus = inherit_options(source, request.data, request.column, request.eval_data, progress)
     if corpus is not None:
         on_dataset(corpus)
+        text = TokenizedText(corpus.train_text, model.weights.config.tokenizer)
+        on_kept_tokenizer(describe_tokens(text))
     create_run_from_model(
         folder,
         model,

@@ -78,6 +78,9 @@ def test_prompts_file_has_one_prompt_per_line(
         assert run("generate", parents[0], "--prompts", "-", *options) == (0, expected, "")
     lines = run("generate", parents[0], "--prompts", tmp_path / "prompts", "--json", *options)[1].splitlines()
     assert "".join(f"{one['prompt']}{one['text']}\n" for one in map(json.loads, lines)) == expected
+    (tmp_path / "latin").write_bytes(b"caf\xe9\n")
+    code, out, error = run("generate", parents[0], "--prompts", tmp_path / "latin")
+    assert code != 0 and out == "" and "UTF-8" in error
 
 
 def test_speed_is_given_in_bytes_and_tokens(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

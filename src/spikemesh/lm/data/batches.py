@@ -60,7 +60,7 @@ class TokenizedText:
         return self.tokenizer.count_bytes(tokens) / len(tokens)
 
     def encode_spaced_pieces(self, *, num_pieces: int, piece_bytes: int) -> list[Tokens]:
-        """Encode the pieces that `take_spaced_pieces` takes. The end-of-text token separates a piece's documents.
+        """Encode evenly spaced pieces of the text. The end-of-text token separates a piece's documents.
 
         Raises:
             DataError: If the text is empty.

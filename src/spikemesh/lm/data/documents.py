@@ -126,8 +126,15 @@ def concatenate(sources: Sequence[Source]) -> ConcatenatedText:
 
 
 def take_spaced_pieces(text: Text, *, num_pieces: int, piece_bytes: int) -> list[bytes]:
-    """Return evenly spaced pieces of `text` that do not overlap. A short text gives fewer, or one shorter piece."""
-    return [bytes(text[part]) for part in find_spaced_slices(len(text), num_pieces, piece_bytes)]
+    """Return evenly spaced pieces of `text` that do not overlap. A short text gives fewer, or one shorter piece.
+
+    A piece that spans several documents is cut where they meet, because a model never reads across that place.
+    """
+    pieces: list[bytes] = []
+    for part in find_spaced_slices(len(text), num_pieces, piece_bytes):
+        piece = text[part]
+        pieces += map(bytes, piece.documents) if isinstance(piece, ConcatenatedText) else [piece.tobytes()]
+    return pieces
 
 
 def find_spaced_slices(num_bytes: int, num_pieces: int, piece_bytes: int) -> list[slice]:

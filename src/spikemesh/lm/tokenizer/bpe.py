@@ -91,13 +91,15 @@ class Tokenizer:
 
     def encode(self, text: str | bytes) -> Tokens:
         """Return the tokens of a text as int64 [L], without an end-of-text token. A string is encoded as UTF-8."""
+        if not isinstance(text, str | bytes):
+            raise TypeError(f"expected one text as str or bytes, got {type(text).__name__}")
         data = text.encode() if isinstance(text, str) else text
         tokens = np.empty(len(data), np.uint16)
         num_tokens = native.encode_text(self.packed_merges, self.merge_order, data, tokens)
         return tokens[:num_tokens].astype(np.int64)
 
     def iter_encode(self, text: LazyBytes, block_bytes: int = BLOCK_BYTES) -> Iterator[Tokens]:
-        """Yield the result of `encode` in pieces, some of which may be empty. Read `block_bytes` at a time."""
+        """Yield the tokens of some bytes in pieces, some of which may be empty. Read `block_bytes` at a time."""
         rest = b""
         for start in range(0, len(text), block_bytes):
             block = rest + bytes(text[start : start + block_bytes])

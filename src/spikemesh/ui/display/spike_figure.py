@@ -52,6 +52,8 @@ SHADES = (0.35, 0.65, 1.0)
 """The opacity of the mark for a small, a medium and a large event."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
 WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
+OTHER_BYTE_GLYPH = "□"
+"""Stands for each byte of a control character, or of a character beyond ASCII, which the font may lack."""
 END_OF_TEXT_GLYPH = "¶"
 
 LIGHT = {"paper": "#fbfaf7", "ink": "#1e1d1a", "muted": "#66645e", "accent": "#c2410c"}
@@ -187,7 +189,7 @@ def _draw_text(axes: Axes, trace: SpikeTrace, y: float) -> None:
             _draw_glyph(axes, left, y, END_OF_TEXT_GLYPH, color="muted", is_bold=False)
         for index, byte in enumerate(token):
             is_visible = 32 < byte < 127  # ASCII without whitespace and control characters
-            glyph = chr(byte) if is_visible else WHITESPACE_GLYPHS.get(chr(byte), "·")
+            glyph = chr(byte) if is_visible else WHITESPACE_GLYPHS.get(chr(byte), OTHER_BYTE_GLYPH)
             color = "ink" if is_visible else "muted"
             is_generated = offset + index >= trace.prompt_length
             _draw_glyph(axes, left + BYTE_WIDTH * index, y, glyph, color=color, is_bold=is_generated)

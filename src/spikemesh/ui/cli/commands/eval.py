@@ -60,7 +60,9 @@ def eval(
         print(escape_name(f"skipped {name}: {reason}"), file=sys.stderr)
     if len(result.skipped) > MAX_LISTED:
         print(f"skipped {len(result.skipped) - MAX_LISTED} more; --json lists all of them", file=sys.stderr)
-    perplexity = "undefined" if result.word_perplexity is None else f"{result.word_perplexity:,.6g}"
+    perplexity = "undefined, because the text has too few spaces between words"
+    if result.word_perplexity is not None:
+        perplexity = f"{result.word_perplexity:,.6g}"
     print(f"bits per byte    {result.bits_per_byte:.4f}")
     print(f"word perplexity  {perplexity}")
     print(f"bytes            {result.num_bytes:,} in {format_count(result.num_documents, 'document')}")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.errors import require_extras
+from spikemesh.errors import DataError, require_extras
 from spikemesh.lm.generation import DEFAULT_TEMPERATURE, encode_prompt
 from spikemesh.lm.loading import find_source_run, read_model
 from spikemesh.lm.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
@@ -226,7 +226,11 @@ def _read_lines(path: Path) -> Iterator[bytes]:
         file = sys.stdin.buffer if path == Path("-") else stack.enter_context(path.open("rb"))
         # Only a regular file can be read whole, which converting it from an editor's encoding needs.
         lines = io.BytesIO(to_utf8(file.read())) if path.is_file() else file
-        for line in lines:
+        for number, line in enumerate(lines, 1):
+            try:
+                line.decode()
+            except UnicodeDecodeError as error:
+                raise DataError(f"line {number} of {path} is not valid UTF-8.", hint="Save it as UTF-8.") from error
             yield line.removesuffix(b"\n").removesuffix(b"\r")
 
 

@@ -162,7 +162,12 @@ def init(
     run = RunFolder(folder)
     with show_progress() as progress, usage_errors():
         inherited = create_requested_run(
-            run, request, progress=progress, on_dataset=_print_dataset, on_tokenizer=_print_tokenizer
+            run,
+            request,
+            progress=progress,
+            on_dataset=_print_dataset,
+            on_tokenizer=_print_tokenizer,
+            on_kept_tokenizer=print,
         )
     if inherited is not None:
         _print_inheritance(run, request, inherited)
