@@ -129,7 +129,7 @@ def describe_tokens(text: TokenizedText) -> Notice:
     return Notice.warning(
         Code.TOKENIZER_UNSUITED,
         f"{summary}, because the run's tokenizer was learned on a different kind of text. Each step will read little",
-        hint="Train on text like the run's (--data), or create a run for this text with `spikemesh init`, without --from.",
+        hint="Train on text like the run's (--data), or create a run with `spikemesh init`, without --from.",
         bytes_per_token=bytes_per_token,
     )
 
