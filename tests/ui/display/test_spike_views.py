@@ -68,7 +68,7 @@ def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
     trace = make_trace({"blocks.0.input": 30, "keys": 1000}, recalls=recalls)
     svg = ElementTree.fromstring(SpikeFigure(trace).render(".svg"))
     labels = [element.text or "" for element in svg.iter("{http://www.w3.org/2000/svg}text")]
-    assert f"a□b↵<b>·&·□□□[2J{'□' * 30}·abc" in "".join(labels)
+    assert f"a→b↵<b>·&·□□□[2J{'□' * 30}·abc" in "".join(labels)
     assert {"0.input", "30 neurons", "keys", "40 of 1,000 neurons", f"{trace.rates['keys']:.2f}"} <= {*labels}
     assert ("copy head" in labels) == recalls
 

@@ -51,7 +51,7 @@ MIN_ARC_SHARE = 0.2
 SHADES = (0.35, 0.65, 1.0)
 """The opacity of the mark for a small, a medium and a large event."""
 TITLE = "The spikes of a spiking language model as it reads a prompt and continues it"
-WHITESPACE_GLYPHS = {" ": "·", "\n": "↵"}
+WHITESPACE_GLYPHS = {" ": "·", "\t": "→", "\n": "↵"}
 OTHER_BYTE_GLYPH = "□"
 """Stands for each byte of a control character, or of a character beyond ASCII, which the font may lack."""
 END_OF_TEXT_GLYPH = "¶"
