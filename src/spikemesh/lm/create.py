@@ -261,6 +261,7 @@ def add_tokenizer(config: ModelConfig, text: Text, progress: Progress = SILENT) 
     """Return `config` with merges that are learned from a sample of `text`, unless it has some or reads bytes."""
     if not _lacks_tokenizer(config):
         return config
+    _check_tokenizer_library(config)
     progress.begin("learning a tokenizer", 0)
     sample = take_spaced_pieces(text, num_pieces=config.vocab_size, piece_bytes=SAMPLE_BYTES_PER_TOKEN)
     return config.replace(merges=learn_tokenizer(sample, config.vocab_size).to_base64())
@@ -276,7 +277,9 @@ def estimate_init_bytes(config: ModelConfig, num_tokens: int) -> int:
     """Estimate the peak memory of a process that runs `store_initial_weights` on a sample of `num_tokens`."""
     # The embedding and the output layer stay in memory, and a block is freed only after the next one has been created.
     resident = config.replace(num_layers=min(2, config.num_layers))
-    activation_bytes = BYTES_PER_ACTIVATION * num_tokens * (config.d_model + config.num_hidden)
+    block_bytes = BYTES_PER_ACTIVATION * (config.d_model + config.num_hidden)
+    logit_bytes = 4 * config.vocab_size
+    activation_bytes = num_tokens * max(block_bytes, logit_bytes)
     return PROCESS_BYTES + WEIGHT_BYTES * resident.layout.num_parameters + activation_bytes
 
 

@@ -238,6 +238,7 @@ def parse_model_config(values: Mapping[str, object]) -> ModelConfig:
     if unknown:
         raise UnsupportedFormat(
             f"unknown model config key {unknown[0][:40]!r}.",
-            hint="Upgrade spikemesh, or join the run without training, to store and forward updates (--no-train).",
+            hint="Upgrade spikemesh, or use the version that created an older model. A node can also store and "
+            "forward updates without training (--no-train).",
         )
     return ModelConfig.from_dict(values)

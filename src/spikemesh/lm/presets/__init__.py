@@ -198,6 +198,7 @@ def _format_fields(config: BaseConfig) -> Iterator[str]:
     for field in msgspec.structs.fields(config):
         if field.name == "merges" and isinstance(config, ModelConfig) and config.merges:
             yield f"# merges is too long to show. It holds a tokenizer of {len(config.tokenizer):,} tokens."
+            yield "# Copy it from the original file, or `init` learns a new one."
             continue
         line = f"{field.name} = {json.dumps(getattr(config, field.name))}"
         descriptions = [meta.description for meta in getattr(field.type, "__metadata__", ()) if meta.description]

@@ -26,8 +26,9 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
     tbptt_sequences: Annotated[
-        int, Meta(ge=1, le=1 << 16, description="Consecutive sequences to read before the neuron state is reset.")
+        int, Meta(ge=1, le=256, description="Consecutive sequences to read before the neuron state is reset.")
     ] = 1
+    """The limit is low, because each step encodes its span of sequences again from the start."""
 
     learning_rate: Annotated[float, Meta(ge=0, le=10, description="Peak learning rate (LR).")] = 0.07
     lr_base_fan_in: Annotated[
