@@ -126,24 +126,35 @@ def wait_until_equal(
     """Wait until the volunteers converge, and return the elapsed seconds.
 
     Args:
-        num_periods: If given, fail if every volunteer needed more than this many gossip periods.
+        num_periods: If given, fail if every volunteer needed more than this many gossip periods to get all updates.
+            A sealer may average them afterwards. That is not counted, because it waits for seconds between seals.
         num_others: Number of updates expected from signers other than these volunteers.
     """
+
+    def read_statistics() -> list[NodeStatistics | None]:
+        return [member.current_statistics() for member in members]
+
     before = [member.num_periods for member in members]
-    took_s = wait_for(lambda: all_equal([member.current_statistics() for member in members], num_others), members)
+    took_s = wait_for(lambda: all_have_every_update(read_statistics(), num_others), members)
     elapsed_periods = [member.num_periods - then for member, then in zip(members, before, strict=True)]
     assert num_periods is None or min(elapsed_periods) <= num_periods, (
-        f"equal after {elapsed_periods} gossip periods, {took_s:.1f} s"
+        f"complete after {elapsed_periods} gossip periods, {took_s:.1f} s"
     )
-    return took_s
+    return took_s + wait_for(lambda: all_equal(read_statistics(), num_others), members)
+
+
+def all_have_every_update(statistics: Sequence[NodeStatistics | None], num_others: int = 0) -> bool:
+    """Return whether each volunteer has all of the volunteers' own updates, plus `num_others`."""
+    known = [s for s in statistics if s is not None]
+    num_updates = sum(s.num_own_updates for s in known) + num_others
+    return len(known) == len(statistics) and all(s.num_updates == num_updates for s in known)
 
 
 def all_equal(statistics: Sequence[NodeStatistics | None], num_others: int = 0) -> bool:
     """Return whether all digests match and cover the volunteers' own updates plus `num_others`."""
     known = [s for s in statistics if s is not None]
     return (
-        len(known) == len(statistics)
+        all_have_every_update(statistics, num_others)
         and len({(s.set_digest, s.digest) for s in known}) == 1
         and not any(s.is_about_to_average for s in known)
-        and known[0].num_updates == sum(s.num_own_updates for s in known) + num_others
     )
