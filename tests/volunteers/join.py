@@ -168,7 +168,9 @@ def _count_periods(session: NodeSession) -> None:
     periods = os.open(session.folder.path / PERIODS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     def choose_and_count() -> Any:
-        os.write(periods, b".")
+        # While the node stores updates, it waits for the disk and the CPU, and not for gossip.
+        if not session.node.admission._changed.locked():
+            os.write(periods, b".")
         return choose()
 
     gossip._choose_partners = choose_and_count  # type: ignore[method-assign]

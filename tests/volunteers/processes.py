@@ -75,7 +75,7 @@ class ControlledVolunteer(NodeProcess):
 
     @property
     def num_periods(self) -> int:
-        """Number of gossip periods so far. Unlike wall time, this does not depend on the machine's load."""
+        """Number of gossip periods so far, without those in which the node was busy storing updates."""
         path = self._path(PERIODS)
         return path.stat().st_size if path.exists() else 0
 
