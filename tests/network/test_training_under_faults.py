@@ -26,7 +26,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.ui.demo.processes import LocalSwarm
 from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways
-from tests.network.test_faults import HEAL_PERIODS
 from tests.volunteers.processes import (
     ROOT,
     ControlledVolunteer,
@@ -40,7 +39,11 @@ pytestmark = pytest.mark.long
 
 PERIOD_S = GossipConfig().period_s
 DEGRADED_PERIODS = 15
-"""The number of gossip periods within which all nodes must converge under packet loss or delay."""
+"""The number of gossip periods within which all nodes must converge during or after a fault.
+
+On a busy machine, a node that trains may answer so late that its peers drop the connection and dial again. That costs
+as many periods as packet loss does. `test_faults.py` has a tighter limit, for nodes that train no real model.
+"""
 
 NUM_ROUNDS = 2
 """The number of rounds that each volunteer must publish during each fault."""
@@ -96,7 +99,7 @@ class Scenario:
         statistics = {member.statistics().digest for member in self.crew}  # type: ignore[union-attr]
         assert len(statistics) > 1, "the partition let packets through"
         self.lab.set_faults()
-        self.wait_converged(f"after {label}", HEAL_PERIODS)
+        self.wait_converged(f"after {label}", DEGRADED_PERIODS)
 
 
 def create_long_run(folder: Path) -> None:
