@@ -49,7 +49,7 @@ class CopyHead(nn.Module):
     The initial parameters are about those that small models learn, on prose as on code.
 
     Args:
-        max_match: The longest match that is told apart from longer ones, in tokens (K).
+        max_match: The maximum match length K, in tokens. Longer matches get the same weight.
     """
 
     def __init__(self, max_match: int) -> None:

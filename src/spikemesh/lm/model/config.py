@@ -49,7 +49,7 @@ MAX_COPY_LENGTH = 255
 DENSITIES = 1, 0.5, 0.25, 0.125, 0.0625, 0.03125
 """The supported densities. The number of groups must divide the 32 neurons of a fast-weight head."""
 MAX_MERGES_CHARS = 350_000
-"""Room for the merges of the largest vocabulary, in base64."""
+"""The maximum length of `merges`. The largest vocabulary needs 348,156 characters of base64."""
 
 
 class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):

@@ -79,7 +79,7 @@ class Tokenizer:
 
     @property
     def hash(self) -> tuple[int, ...]:
-        """Eight bytes that tell tokenizers apart where there is no room for the merges, as in a state dict."""
+        """An eight-byte hash of the merges. A state dict stores it in place of the merges."""
         return tuple(hashlib.sha256(self._pack()).digest()[:HASH_BYTES])
 
     def _pack(self) -> bytes:
