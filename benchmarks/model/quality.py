@@ -1,9 +1,9 @@
 """Compare the spiking model with a Llama-style transformer that has the same tokenizer, at equal CPU time.
 
-    tune        Tune both models on the books, with nine trials of four minutes each (90 CPU minutes).
+    tune        Tune both models on the books, with nine trials of two minutes each (50 CPU minutes).
     books       Train both tuned models for an hour, and the spiking one also for 20 minutes (145 CPU minutes).
     wikitext    Train both tuned models on WikiText-2 for ten minutes (25 CPU minutes).
-    ablations   Measure what binary spikes cost, and what the copy head gains on prose and on code (20 CPU minutes).
+    ablations   Measure what binary spikes cost, and what the copy head gains on prose and on code (12 CPU minutes).
     speed       Time the spiking models of `books` against the earlier byte model. This needs the git history.
     llama       Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
     tokens      Measure the bytes per token on the books, for each preset's size of the vocabulary.

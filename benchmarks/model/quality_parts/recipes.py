@@ -11,7 +11,7 @@ from spikemesh.lm.train import TrainConfig
 
 Kind = Literal["spiking", "transformer"]
 
-TRIAL_S = 240
+TRIAL_S = 120
 """The CPU time of a tuning trial."""
 WIDTH_STEP = 32
 """Widths are multiples of this, because vector instructions and the quantized formats of llama.cpp work in blocks."""
@@ -51,7 +51,7 @@ class Recipe:
         return self.change(seq_len=seq_len, tbptt_sequences=max(1, round(COPY_WINDOW / seq_len)))
 
     def scale_to(self, cpu_s: int) -> Recipe:
-        """Return the recipe for another budget. An hour instead of a trial doubles the width and the tokens per step.
+        """Return the recipe for another budget. Sixteen times the time doubles the width and the tokens per step.
 
         The parameters should grow with the square root of the time (Hoffmann et al. 2022), and so the width with its
         fourth root. The learning rate can stay, because that of each matrix is divided by the matrix's width.
