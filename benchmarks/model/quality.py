@@ -2,7 +2,7 @@
 
     tune        Tune both models on the books, with nine trials of two minutes each (50 CPU minutes).
     books       Train both tuned models for an hour, and the spiking one also for 20 minutes (145 CPU minutes).
-    wikitext    Train both tuned models on WikiText-2 for ten minutes (25 CPU minutes).
+    wikitext    Train both tuned models on WikiText-2 for five minutes (15 CPU minutes).
     ablations   Measure what binary spikes cost, and what the copy head gains on prose and on code (12 CPU minutes).
     speed       Time the spiking models of `books` against the earlier byte model. This needs the git history.
     llama       Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
@@ -38,7 +38,7 @@ from spikemesh.utils.system import usable_cores
 
 HOUR_S = 3600
 SHORT_S = 1200
-WIKITEXT_S = 600
+WIKITEXT_S = 300
 
 TARGET_LOSS = 1.50
 TARGET_RATIO = 1.01
