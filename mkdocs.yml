@@ -119,6 +119,7 @@ nav:
           - design/restore-points.md
           - design/model-file.md
           - design/tokenizer.md
+          - design/datasets.md
           - design/bucket.md
           - design/limits.md
   - Results:

@@ -133,6 +133,12 @@ LAYERS: Mapping[str, Layer] = {
     "lm.data": _layer(
         "a dataset is text for any model", "utils.files lm.tokenizer", "numpy msgspec", "pyarrow datasets"
     ),
+    "lm.datasets": _layer(
+        "a worker streams text without any library that its format does not need",
+        "utils.files lm.tokenizer lm.data",
+        "numpy msgspec blake3",
+        "pyarrow huggingface_hub fsspec s3fs",
+    ),
     "lm.train": _layer(
         "training runs without a network, once its dataset is loaded",
         f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer lm.layers lm.model lm.data",

@@ -13,7 +13,7 @@ tokens, so that they include the last target.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -138,7 +138,7 @@ def sample_tbptt_batch(
         row_steps = group_step + row * span_sequences // batch_size
         span_index, position = divmod(row_steps, span_sequences)
         number = (span_index * INTERLEAVE_STEPS + group) * batch_size + row
-        start = _find_span(text.num_bytes, span_bytes, seed, number)
+        start = find_span(text.num_bytes, span_bytes, [seed], number)
         # Only encoding the span from its start says where this sequence begins. That is cheap next to a training step.
         (span,) = text.read([start], (position + 1) * seq_len + 1)
         sequences.append(span[position * seq_len :])
@@ -146,15 +146,20 @@ def sample_tbptt_batch(
     return TBPTTBatch(np.stack(sequences), np.array(resets))
 
 
-def _find_span(num_bytes: int, span_bytes: int, seed: int, number: int) -> int:
+def count_spans(num_bytes: int, span_bytes: int) -> int:
+    """Return the number of spans in one epoch of a text. The bytes that are left over let their boundaries move."""
+    return max(1, num_bytes // span_bytes - 1)
+
+
+def find_span(num_bytes: int, span_bytes: int, seeds: Sequence[int], number: int) -> int:
     """Return the offset of the `number`-th span that is drawn from a text.
 
     Each epoch cuts the text into spans at new boundaries, and visits them with a stride that is coprime to their count.
     Unlike a shuffled list, this needs no memory for a large text.
     """
-    num_spans = max(1, num_bytes // span_bytes - 1)  # The bytes that are left over let the boundaries move.
+    num_spans = count_spans(num_bytes, span_bytes)
     epoch, index = divmod(number, num_spans)
-    rng = np.random.default_rng([seed, epoch])
+    rng = np.random.default_rng([*seeds, epoch])
     shift = int(rng.integers(num_bytes - num_spans * span_bytes + 1))
     first = int(rng.integers(num_spans))
     stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.

@@ -204,12 +204,12 @@ def _list_readers(path: Path, column: str, skipped: dict[str, str]) -> tuple[dic
         splits = hub.open_splits(path)
         readers = {name: partial(_iter_split, name, rows, column, skipped) for name, rows in splits.items()}
         return readers, dict.fromkeys(splits, 1)
-    files = dict(_iter_files(path, skipped)) if path.is_dir() else {path.name: path}
+    files = dict(iter_files(path, skipped)) if path.is_dir() else {path.name: path}
     readers = {name: partial(_iter_documents, file, name, column) for name, file in files.items()}
     return readers, {name: file.stat().st_size for name, file in files.items()}
 
 
-def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
+def iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
     """Yield `(relative name, path)` once per file under `root`, even if several links point to it."""
     names_by_inode: dict[tuple[int, int], str] = {}
 

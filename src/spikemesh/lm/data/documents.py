@@ -79,6 +79,22 @@ class FileSlice:
 Source: TypeAlias = bytes | FileSlice
 
 
+@dataclass(frozen=True)
+class _FileDocuments(Sequence[Source]):
+    """The documents between consecutive `offsets` of a file. Unlike a list, this needs no object for each."""
+
+    path: Path
+    offsets: npt.NDArray[np.int64]
+
+    def __len__(self) -> int:
+        return len(self.offsets) - 1
+
+    def __getitem__(self, index: int) -> FileSlice:  # type: ignore[override]
+        start = int(self.offsets[:-1][index])
+        stop = int(self.offsets[1:][index])
+        return FileSlice(self.path, start, stop - start)
+
+
 class ConcatenatedText:
     """The lazy concatenation of several documents. Empty documents are dropped.
 
@@ -86,8 +102,16 @@ class ConcatenatedText:
     """
 
     def __init__(self, sources: Sequence[Source]) -> None:
-        self.documents = [source for source in sources if len(source)]
+        self.documents: Sequence[Source] = [source for source in sources if len(source)]
         self._boundaries = np.cumsum([0, *map(len, self.documents)])
+
+    @classmethod
+    def from_file(cls, path: Path, offsets: npt.NDArray[np.int64]) -> ConcatenatedText:
+        """Return the documents between consecutive `offsets` of a file. The offsets must be strictly ascending."""
+        text = cls([])
+        text.documents = _FileDocuments(path, offsets)
+        text._boundaries = offsets - offsets[0] if offsets[0] else offsets
+        return text
 
     def iter_documents(self, start: int) -> Iterator[tuple[Source, int]]:
         """Yield the documents from the byte offset `start` on, each with the offset within it at which to begin."""

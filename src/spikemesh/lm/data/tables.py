@@ -30,10 +30,15 @@ _NOT_TEXT = object()
 def read_column(rows: Iterable[object], column: str) -> Iterator[str]:
     """Yield the text in `column` of each row. A row that is None, a string or a list of chat turns is used whole."""
     for number, row in enumerate(rows, 1):
-        text = _to_text(row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row)
-        if text is None:
-            raise _explain_missing_text(row, number, column)
-        yield text
+        yield read_row(row, column, f"row {number}")
+
+
+def read_row(row: object, column: str, description: str) -> str:
+    """Return the text in `column` of a row. If there is none, raise a `DataError` that starts with `description`."""
+    text = _to_text(row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row)
+    if text is None:
+        raise _explain_missing_text(row, description, column)
+    return text
 
 
 def _to_text(value: object) -> str | None:
@@ -56,8 +61,8 @@ def _format_item(item: Mapping[str, object]) -> str | None:
     return _to_text(item.get("text")) if is_content_part else None
 
 
-def _explain_missing_text(row: object, number: int, column: str) -> DataError:
-    problem = f"row {number} has no text in the column {column!r}"
+def _explain_missing_text(row: object, description: str, column: str) -> DataError:
+    problem = f"{description} has no text in the column {column!r}"
     if not isinstance(row, Mapping):
         return DataError(f"{problem}. Each row must be an object with a text field.")
     names = ", ".join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))
@@ -67,7 +72,7 @@ def _explain_missing_text(row: object, number: int, column: str) -> DataError:
         longest = max(lengths, key=lengths.__getitem__)
         return DataError(problem, hint=f"Select one, such as {longest!r} (--column).")
     if "input_ids" in row:
-        return DataError(f"{problem} The dataset is tokenized, but the models read bytes. Use the original text.")
+        return DataError(f"{problem} The dataset is tokenized, but a run has its own tokenizer. Use the original text.")
     return DataError(problem, hint="Select a column of strings or chat turns (--column).")
 
 
@@ -132,16 +137,16 @@ def iter_columnar_rows(path: Path, head: bytes, column: str) -> Iterator[object]
                     continue
                 values = batch.column(column)
                 for value in values.to_pylist():
-                    yield dict.fromkeys(names) | {column: _decode_json(value, values.type)}
+                    yield dict.fromkeys(names) | {column: decode_json(value, values.type)}
     except (pyarrow.ArrowException, OSError, ValueError) as error:
         raise DataError(f"damaged ({error}); download or copy it again") from error
 
 
-def _decode_json(value: Any, data_type: Any) -> object:
+def decode_json(value: Any, data_type: Any) -> object:
     """Parse the values that have Arrow's JSON type. `datasets` uses it for chat turns whose layout varies."""
     if isinstance(value, list) and hasattr(data_type, "value_type"):
-        return [_decode_json(item, data_type.value_type) for item in value]
+        return [decode_json(item, data_type.value_type) for item in value]
     if isinstance(value, dict) and data_type.num_fields:
-        return {field.name: _decode_json(value[field.name], field.type) for field in data_type}
+        return {field.name: decode_json(value[field.name], field.type) for field in data_type}
     is_json = isinstance(value, str) and getattr(data_type, "extension_name", None) == "arrow.json"
     return json.loads(value) if is_json else value

@@ -1,0 +1,246 @@
+"""Read byte ranges of a dataset's files, wherever they are. Check them against their pins, and wait out outages."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import os
+import random
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from http import HTTPStatus
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import IO, Any, TypeVar
+from urllib.parse import quote
+
+from spikemesh.errors import DataError
+from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable
+from spikemesh.lm.datasets.listing import HASH_PIN, DataFile, Folder, Hub, Listing, Web
+from spikemesh.utils.files.os_errors import os_errors
+
+Result = TypeVar("Result")
+
+FIRST_DELAY_S = 0.25
+MAX_DELAY_S = 30.0
+"""The delay before a retry doubles with each failure, between these two."""
+
+NUM_PROBES = 3
+"""A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
+
+DOWNLOAD_BLOCK_BYTES = 1 << 20
+
+
+def get_hub_url() -> str:
+    """Return the address of the Hub. The user may choose a mirror, as for `huggingface_hub`, but a run cannot."""
+    return os.environ.get("HF_ENDPOINT", "https://huggingface.co").rstrip("/")
+
+
+class Stopped(Exception):
+    """`Retrier.stop` has ended the work."""
+
+
+@dataclass
+class Retrier:
+    """Repeats a call that raises `Unavailable`, with growing delays.
+
+    Attributes:
+        max_attempts: After this many failures of one call, the error is raised. None retries for as long as it takes.
+        outage: The error while a call is being repeated, and None otherwise. Other threads may read it.
+    """
+
+    max_attempts: int | None = None
+    outage: DataError | None = None
+    _is_stopped: threading.Event = field(default_factory=threading.Event)
+
+    def call(self, function: Callable[[], Result]) -> Result:
+        """Return the first result of `function`. Raise `Stopped` once `stop` has been called."""
+        delay_s = FIRST_DELAY_S
+        num_attempts = 0
+        try:
+            while not self._is_stopped.is_set():
+                try:
+                    return function()
+                except Unavailable as error:
+                    num_attempts += 1
+                    if num_attempts == self.max_attempts:
+                        raise
+                    self.outage = error
+                # The random factor keeps the workers of a run from all returning at the same moment.
+                self._is_stopped.wait(delay_s * random.uniform(0.5, 1.0))
+                delay_s = min(2 * delay_s, MAX_DELAY_S)
+        finally:
+            self.outage = None
+        raise Stopped
+
+    def stop(self) -> None:
+        self._is_stopped.set()
+
+
+class RangeFile(io.RawIOBase):
+    """A file object of `num_bytes` that passes each read on to `read_range(offset, num_bytes)`, without a buffer."""
+
+    def __init__(self, read_range: Callable[[int, int], bytes], num_bytes: int) -> None:
+        self._read_range = read_range
+        self._position = 0
+        self.num_bytes = num_bytes
+
+    def read_at(self, offset: int, num_bytes: int) -> bytes:
+        """Read a range without moving the position. The result is shorter if the file ends before."""
+        num_bytes = min(num_bytes, self.num_bytes - offset)
+        return self._read_range(offset, num_bytes) if num_bytes > 0 else b""
+
+    def readinto(self, buffer: Any) -> int:
+        data = self.read_at(self._position, len(buffer))
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self.num_bytes}[whence]
+        if position < 0:
+            raise ValueError("cannot seek before the start of the file")
+        self._position = position
+        return position
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+
+class DatasetFiles:
+    """Opens the files of a listing.
+
+    Args:
+        retrier: Decides for how long an outage is waited out.
+        allows_private: Whether files may come from private addresses, or over HTTP without encryption.
+        hub_token: The user's token for the Hub. Pass it only if the user has chosen this very repository, because a
+            run could otherwise have its workers train on their own private datasets.
+
+    Attributes:
+        num_read_bytes: The size of all ranges that were read.
+    """
+
+    def __init__(
+        self, listing: Listing, retrier: Retrier, *, allows_private: bool = False, hub_token: str | None = None
+    ) -> None:
+        self.listing = listing
+        self.retrier = retrier
+        self.num_read_bytes = 0
+        hub_url = get_hub_url() if isinstance(listing.origin, Hub) else ""
+        self._client = Client(allows_private=allows_private, trusted_url=hub_url, token=hub_token)
+
+    @contextmanager
+    def open(self, file: DataFile, scratch_folder: Path) -> Iterator[RangeFile]:
+        """Open a file. If it is pinned by its hash, download it into `scratch_folder` first.
+
+        Opening and reading raise `DataError` if the file is gone or has changed, `Unavailable` if the retrier gives up,
+        and `Stopped` if it is stopped.
+        """
+        if not HASH_PIN.fullmatch(file.pin):
+            yield RangeFile(partial(self._read_patiently, file), file.num_bytes)
+            return
+        with os_errors("writing to", scratch_folder), tempfile.TemporaryFile(dir=scratch_folder) as copy:
+            self._call_patiently(partial(self._download, file, copy))
+            yield RangeFile(partial(_read_from, copy), file.num_bytes)
+
+    def _read_patiently(self, file: DataFile, offset: int, num_bytes: int) -> bytes:
+        data = self._call_patiently(partial(self._read, file, offset, num_bytes))
+        self.num_read_bytes += len(data)
+        return data
+
+    def _call_patiently(self, read: Callable[[], Result]) -> Result:
+        """Repeat `read` through any outage. A missing file is no proof of damage: its drive may be unplugged."""
+
+        def attempt() -> Result:
+            try:
+                return read()
+            except FileMissing as error:
+                files = self.listing.train
+                if not any(map(self._can_read, random.sample(files, min(NUM_PROBES, len(files))))):
+                    raise Unavailable(error.problem, hint=error.hint) from error
+            return read()  # An outage may have ended just now. If not, the file is gone.
+
+        return self.retrier.call(attempt)
+
+    def _can_read(self, file: DataFile) -> bool:
+        try:
+            self._read(file, 0, 1)
+        except (FileMissing, Unavailable):
+            return False
+        except DataError:  # The file has changed, but its server works.
+            return True
+        return True
+
+    def _read(self, file: DataFile, offset: int, num_bytes: int) -> bytes:
+        match self.listing.origin:
+            case Folder(path):
+                return _read_local(Path(path, file.name), offset, num_bytes)
+            case Hub(repo, commit):
+                url = f"{get_hub_url()}/datasets/{repo}/resolve/{commit}/{quote(file.name)}"
+            case Web():
+                url = file.name
+        last = offset + num_bytes - 1
+        with self._client.get(url, {"Range": f"bytes={offset}-{last}"}) as response:
+            # Every response is checked, because a file may be replaced between two requests.
+            if file.pin and response.headers.get("ETag") != file.pin:
+                raise DataError("changed since the run was created: it has another ETag")
+            if read_file_size(response) != file.num_bytes:
+                raise DataError("changed since the run was created: it has another size")
+            is_whole_file = response.status == HTTPStatus.OK and offset == 0
+            if not is_whole_file and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
+                raise DataError("its server does not send the requested part of it")
+            return _read_exactly(response, num_bytes)
+
+    def _download(self, file: DataFile, copy: IO[bytes]) -> None:
+        copy.seek(0)
+        digest = hashlib.sha256()
+        for block in self._iter_blocks(file):
+            digest.update(block)
+            copy.write(block)
+            self.num_read_bytes += len(block)
+        if f"sha256={digest.hexdigest()}" != file.pin:
+            raise DataError("does not have the hash that the run names")
+
+    def _iter_blocks(self, file: DataFile) -> Iterator[bytes]:
+        """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
+        with self._client.get(file.name, {}) as response:
+            if read_file_size(response) != file.num_bytes:
+                raise DataError("changed since the run was created: it has another size")
+            for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
+                yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
+
+
+def read_file_size(response: HTTPResponse) -> int | None:
+    """Return the size of the whole file that a response is from, or None if the server does not state it."""
+    if response.status == HTTPStatus.PARTIAL_CONTENT:
+        size = response.headers.get("Content-Range", "").rpartition("/")[2]
+    else:
+        size = response.headers.get("Content-Length", "")
+    return int(size) if size.isdecimal() and len(size) < 20 else None
+
+
+def _read_exactly(response: HTTPResponse, num_bytes: int) -> bytes:
+    data = response.read(num_bytes)
+    if len(data) < num_bytes:
+        raise ConnectionError("the response ended early")
+    return data
+
+
+def _read_local(path: Path, offset: int, num_bytes: int) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return _read_from(file, offset, num_bytes)
+    except OSError as error:
+        raise FileMissing(f"cannot read {path} ({error.strerror})") from error
+
+
+def _read_from(file: IO[bytes], offset: int, num_bytes: int) -> bytes:
+    file.seek(offset)
+    return file.read(num_bytes)

@@ -1,0 +1,121 @@
+"""Expand patterns of URLs, and pin each file by its size and its ETag or hash."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http import HTTPStatus
+from itertools import islice
+from urllib.parse import quote
+
+from spikemesh.errors import DataError, MissingPackage
+from spikemesh.lm.datasets.files import Retrier, read_file_size
+from spikemesh.lm.datasets.http import Client
+from spikemesh.lm.datasets.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
+
+NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
+NUM_THREADS = 8
+
+
+def is_url(location: str) -> bool:
+    return location.startswith(("https://", "http://", "s3://"))
+
+
+def pin_urls(patterns: Sequence[str], retrier: Retrier) -> list[DataFile]:
+    """Ask the servers for the size and the ETag of each file. Empty files are left out.
+
+    Args:
+        patterns: Each is a URL that may end in `#sha256=HEX`, or a pattern. Any URL may have ranges of numbers, as in
+            `part-{000..031}.parquet`. An `s3://` URL of a public bucket may also have wildcards.
+
+    Raises:
+        DataError: If a file is missing, or cannot be pinned.
+    """
+    expanded = (url for pattern in patterns for numbered in _expand_ranges(pattern) for url in _expand_s3(numbered))
+    urls = list(islice(expanded, MAX_FILES + 1))
+    if len(urls) > MAX_FILES:
+        raise DataError(f"a dataset may have at most {MAX_FILES:,} files.", hint="Name fewer of them.")
+    client = Client(allows_private=True)  # The user has chosen these URLs.
+    with ThreadPoolExecutor(NUM_THREADS) as threads:
+        files = threads.map(partial(_pin_url, client, retrier), dict.fromkeys(urls))
+        return [file for file in files if file.num_bytes]
+
+
+def _expand_ranges(pattern: str) -> Iterator[str]:
+    """Expand ranges of numbers as a shell does. They keep the width of their first number."""
+    match = NUMBER_RANGE.search(pattern)
+    if match is None:
+        yield pattern
+        return
+    first, last = match.groups()
+    for number in range(int(first), int(last) + 1):
+        yield from _expand_ranges(f"{pattern[: match.start()]}{number:0{len(first)}}{pattern[match.end() :]}")
+
+
+def _expand_s3(pattern: str) -> Iterator[str]:
+    """Replace an `s3://` pattern by HTTPS URLs, so that the workers need neither a library nor credentials for S3."""
+    if not pattern.startswith("s3://"):
+        yield pattern
+        return
+    try:
+        import s3fs
+    except ModuleNotFoundError as error:
+        raise MissingPackage({"s3fs": "s3"}, f"listing {pattern}") from error
+    path, mark, pin = pattern.removeprefix("s3://").partition("#")
+    bucket_name = path.partition("/")[0]
+    filesystem = s3fs.S3FileSystem(anon=True, skip_instance_cache=True)
+    try:
+        keys = [key for match in filesystem.glob(path) for key in filesystem.find(match)]
+    except Exception as error:  # botocore's errors have no common base with those of s3fs.
+        raise DataError(
+            f"cannot list {pattern}: {error}", hint="Use a bucket that anybody may list and read."
+        ) from error
+    if not keys:
+        raise DataError(f"no file matches {pattern}")
+    endpoint = filesystem.s3.meta.endpoint_url
+    for key in keys:
+        # Amazon finds a bucket's region by its host name. Other services, and names with dots, need it in the path.
+        if endpoint.endswith(".amazonaws.com") and "." not in bucket_name:
+            yield f"https://{bucket_name}.s3.amazonaws.com/{quote(key.partition('/')[2])}{mark}{pin}"
+        else:
+            yield f"{endpoint}/{quote(key)}{mark}{pin}"
+
+
+def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
+    url, _, given_hash = location.partition("#")
+    if not is_plain_url(url):
+        # The message leaves the URL out, because it may hold a password.
+        raise DataError(
+            "a dataset's URL is shown to all workers, so it may not have a user or a password. Its spaces and other "
+            "special characters must be percent-encoded."
+        )
+    if given_hash and not HASH_PIN.fullmatch(given_hash):
+        raise DataError(f"expected #sha256= and 64 lowercase hexadecimal digits after {url}, got #{given_hash}")
+
+    def ask() -> tuple[int | None, str, bool]:
+        # A request for one byte also shows whether the server can send parts of files, which a HEAD request does not.
+        with client.get(url, {"Range": "bytes=0-0"}) as response:
+            has_ranges = response.status == HTTPStatus.PARTIAL_CONTENT
+            return read_file_size(response), response.headers.get("ETag", ""), has_ranges
+
+    try:
+        num_bytes, etag, has_ranges = retrier.call(ask)
+    except DataError as error:
+        hint = "For numbered files, write a range such as {000..031}." if "*" in url else "Check the URL."
+        raise DataError(f"cannot use {url}: {error.problem}.", hint=hint) from error
+    if num_bytes is None:
+        raise DataError(f"cannot use {url}: its server does not state its size.", hint="Put it on another server.")
+    if given_hash and num_bytes > MAX_HASHED_BYTES:
+        raise DataError(
+            f"{url} has more than {MAX_HASHED_BYTES >> 20} MiB, and workers would have to download all of it to check "
+            "its hash.",
+            hint="Leave the hash out, or split the file.",
+        )
+    if not given_hash and not (has_ranges and ETAG_PIN.fullmatch(etag)):
+        raise DataError(
+            f"cannot use {url}: its server does not send parts of files with a strong ETag.",
+            hint="Append #sha256=HASH to the URL, or put the file on another server.",
+        )
+    return DataFile(url, num_bytes, given_hash or etag)

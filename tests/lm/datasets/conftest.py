@@ -1,0 +1,33 @@
+"""Shrinks the reader's sizes and delays, so that a few kilobytes make many pieces."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from spikemesh.lm.datasets import files, formats, listing, stream
+from tests.support.dataset_server import DatasetServer, serve_dataset
+
+
+@pytest.fixture(autouse=True)
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "FIRST_DELAY_S", 0.001)
+    monkeypatch.setattr(files, "MAX_DELAY_S", 0.004)
+
+
+@pytest.fixture
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listing, "PIECE_BYTES", 20_000)
+    monkeypatch.setattr(formats, "TEXT_SEGMENT_BYTES", 5000)
+    monkeypatch.setattr(formats, "MAX_SEGMENT_BYTES", 50_000)
+    monkeypatch.setattr(stream, "MIX_BYTES", 50_000)
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DatasetServer]:
+    """A server without files, which is also the user's Hub."""
+    with serve_dataset() as server:
+        monkeypatch.setenv("HF_ENDPOINT", server.url)
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+        yield server

@@ -1,0 +1,238 @@
+"""Tests for listing and downloading datasets from servers that fail, lie, or should not be asked at all."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import socket
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from spikemesh.errors import DataError, InvalidData
+from spikemesh.lm.datasets.files import DatasetFiles, Retrier, Stopped
+from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable
+from spikemesh.lm.datasets.listing import DataFile, Folder, Hub, Listing, Origin, Web, decode_listing, encode_listing
+from spikemesh.lm.datasets.pieces import PieceCache
+from spikemesh.lm.datasets.sources import list_dataset
+from tests.s3_server import s3_server, use_s3
+from tests.support.dataset_server import COMMIT, CUT_SHORT, REPO, DatasetServer, serve_dataset
+from tests.support.datasets import (
+    ENCODERS,
+    make_rows,
+    open_cache,
+    read_numbers,
+    to_json_lines,
+    to_parquet,
+    write_files,
+)
+
+FILES = {f"part-{n:02}.jsonl": to_json_lines(make_rows(range(100 * n, 100 * n + 100))) for n in range(4)}
+
+
+def append_hash(server: DatasetServer, name: str) -> str:
+    return f"{server.get_url(name)}#sha256={hashlib.sha256(server.files[name]).hexdigest()}"
+
+
+# Listing
+
+CONFIGS: list[dict[str, Any]] = [
+    {"config_name": "all", "default": True, "data_files": [{"split": "train", "path": "data/*/*"}]},
+    {"config_name": "flat", "data_files": "data/*"},
+    {"config_name": "folder", "data_dir": "en"},
+    {
+        "config_name": "splits",
+        "data_files": [
+            {"split": "train_sft", "path": ["data/a/*", "data/b/*"]},
+            {"split": "validation", "path": "data/*.parquet"},
+            {"split": "test", "path": "en/*"},
+        ],
+    },
+]
+HUB_FILES = ["README.md", "data/a/0.parquet", "data/b/1 é.parquet", "data/2.parquet", "en/train.json.gz", "en/val.json"]
+
+
+@pytest.mark.parametrize(
+    ("config", "train", "validation"),
+    [("", [1, 2], []), (":flat", [3], []), (":folder", [4], [5]), (":splits", [1, 2], [3])],
+)
+def test_hub_config_selects_files_and_splits(
+    server: DatasetServer, config: str, train: list[int], validation: list[int]
+) -> None:
+    server.files = dict.fromkeys([*HUB_FILES, ".gitattributes", "data/a/.hidden"], b"x")
+    server.configs = CONFIGS
+    listing = list_dataset([f"hf:{REPO}{config}"], "text").listing
+    assert listing.origin == Hub(REPO, COMMIT) and decode_listing(encode_listing(listing)) == listing
+    assert [HUB_FILES.index(file.name) for file in listing.train] == train
+    assert [HUB_FILES.index(file.name) for file in listing.validation] == validation
+    assert not server.num_sent_bytes
+
+
+@pytest.mark.parametrize(
+    ("locations", "message"),
+    [
+        (["hf:name"], "expected hf:OWNER/NAME"),
+        (["hf:owner/other"], "no dataset owner/other"),
+        ([f"hf:{REPO}:typo"], "no config 'typo'.*all, flat"),
+        (["URL/files/part-{00..04}.jsonl"], "part-04.jsonl: .* 404"),
+        (["URL/files/*.jsonl"], "write a range"),
+        (["URL/files/part-00.jsonl#md5=0"], "expected #sha256="),
+        (["https://user:secret@host/a"], "^(?!.*secret).*password"),
+        (["URL/files/part-00.jsonl", "."], "expected one path"),
+    ],
+)
+def test_listing_says_what_is_wrong(server: DatasetServer, locations: list[str], message: str) -> None:
+    server.files = FILES
+    server.configs = CONFIGS
+    with pytest.raises(DataError, match=message):
+        list_dataset([location.replace("URL", server.url) for location in locations], "text")
+
+
+@pytest.mark.parametrize(
+    ("origin", "file"),
+    [
+        (Folder("/home"), DataFile("diary.txt", 1)),
+        (Web(), DataFile("/etc/passwd", 1, '"a"')),
+        (Web(), DataFile("file:///etc/passwd", 1, '"a"')),
+        (Web(), DataFile("https://host/a\r\nCookie: x", 1, '"a"')),
+        (Web(), DataFile("https://host/unpinned", 1)),
+        (Web(), DataFile("https://host/weak", 1, 'W/"a"')),
+        (Web(), DataFile("https://host/fills-the-disk", 1 << 40, f"sha256={'0' * 64}")),
+        (Web(), DataFile("https://host/fills-the-memory", 1 << 60, '"a"')),
+        (Web(), DataFile("https://host/empty", 0, '"a"')),
+        (Hub(REPO, COMMIT), DataFile("../../../../private/repo/resolve/main/a", 1)),
+        (Hub("../api", COMMIT), DataFile("a", 1)),
+        (Hub(REPO, "main"), DataFile("a", 1)),
+    ],
+)
+def test_hostile_listing_is_refused(origin: Origin, file: DataFile) -> None:
+    with pytest.raises(InvalidData):
+        decode_listing(msgspec.msgpack.encode(Listing(origin=origin, column="text", train=(file,))))
+
+
+# Where requests go
+
+
+@pytest.mark.parametrize(
+    "host",
+    ["localhost", "127.1", "2130706433", "0.0.0.0", "[::1]", "[::ffff:10.0.0.1]", "169.254.169.254", "100.64.0.1"],
+)
+def test_private_address_is_never_contacted(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "create_connection", lambda *_: pytest.fail("it has connected"))
+    with pytest.raises(FileMissing, match="private address"), Client().get(f"https://{host}/a", {}):
+        pass
+
+
+def test_redirects_are_checked_and_lose_the_token(server: DatasetServer, tmp_path: Path) -> None:
+    server.files = FILES
+    listing = list_dataset([f"hf:{REPO}"], "text").listing
+    server.requests.clear()
+
+    def read(*, allows_private: bool) -> list[int]:
+        files = DatasetFiles(listing, Retrier(2), allows_private=allows_private, hub_token="secret")
+        return read_numbers(PieceCache(files, tmp_path))
+
+    server.download_url = f"file://{tmp_path}"
+    with pytest.raises(DataError, match="not an HTTP URL"):
+        read(allows_private=True)
+    with serve_dataset(FILES) as other:
+        server.download_url = other.url
+        with pytest.raises(DataError, match="does not use HTTPS"):
+            read(allows_private=False)
+        assert not other.requests
+        assert read(allows_private=True) == list(range(400))
+    assert {request.authorization for request in server.requests} == {"Bearer secret"}
+    assert {request.authorization for request in other.requests} == {None}
+
+
+# Pins and failures
+
+
+@pytest.mark.long
+def test_public_s3_pattern_becomes_pinned_urls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import boto3
+
+    with s3_server() as endpoint:
+        use_s3(monkeypatch, endpoint)
+        client = boto3.client("s3")
+        client.create_bucket(Bucket="public", ACL="public-read")
+        for name, data in (FILES | {"other.txt": b"<999>"}).items():
+            client.put_object(Bucket="public", Key=f"a b/{name}", Body=data, ACL="public-read")
+        assert read_numbers(open_cache(["s3://public/a b/*.jsonl"], tmp_path)) == list(range(400))
+
+
+@pytest.mark.parametrize("is_hashed", [False, True])
+def test_changed_file_is_never_read(server: DatasetServer, tmp_path: Path, is_hashed: bool) -> None:
+    server.files = dict(FILES)
+    server.has_ranges = not is_hashed
+    urls = [append_hash(server, name) for name in FILES] if is_hashed else [server.get_url("part-{00..03}.jsonl")]
+    cache = open_cache(urls, tmp_path)
+    server.files["part-03.jsonl"] = FILES["part-03.jsonl"].replace(b"<399>", b"<666>")
+    assert read_numbers(cache) == list(range(300))
+    assert cache.skipped.files == {server.get_url("part-03.jsonl")}
+
+
+def test_server_without_ranges_needs_a_hash(server: DatasetServer) -> None:
+    server.files = FILES
+    server.has_ranges = False
+    with pytest.raises(DataError, match="Append #sha256"):
+        list_dataset([server.get_url("part-00.jsonl")], "text")
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("kind", ["hub", "etag", "hash"])
+def test_nothing_is_lost_if_a_third_of_the_requests_fail(server: DatasetServer, tmp_path: Path, kind: str) -> None:
+    names = ["a.parquet", "a.jsonl.zst", "a.arrow", "a.jsonl", "lines.json.gz"]
+    server.files = {name: ENCODERS[name](make_rows(range(900 * n, 900 * n + 900))) for n, name in enumerate(names)}
+    urls = [append_hash(server, name) if kind == "hash" else server.get_url(name) for name in names]
+    cache = open_cache([f"hf:{REPO}"] if kind == "hub" else urls, tmp_path, Retrier())
+    rng = random.Random(0)
+    server.fail = lambda _: rng.choice([502, 429, CUT_SHORT]) if rng.random() < 1 / 3 else None
+    assert read_numbers(cache) == list(range(4500))
+    assert not cache.skipped.examples
+
+
+@pytest.mark.parametrize("status", [403, 404, 503])
+def test_outage_skips_no_file(server: DatasetServer, tmp_path: Path, status: int) -> None:
+    server.files = FILES
+    retrier = Retrier()
+    cache = open_cache([server.get_url("part-{00..03}.jsonl")], tmp_path, retrier)
+    numbers = count()
+    outages = []
+
+    def fail(path: str) -> int | None:
+        outages.append(retrier.outage)
+        return status if 3 <= next(numbers) < 40 else None
+
+    server.fail = fail
+    assert read_numbers(cache) == list(range(400))
+    assert str(status) in str(outages[30]) and retrier.outage is None
+
+
+def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:
+    data = write_files(tmp_path / "data", FILES)
+    cache = open_cache(data, tmp_path / "cache", Retrier(3))
+    data.rename(tmp_path / "unplugged")
+    with pytest.raises(Unavailable):
+        cache.load(0)
+    (tmp_path / "unplugged").rename(data)
+    assert read_numbers(cache) == list(range(400)) and not cache.skipped.files
+
+
+def test_stop_ends_an_endless_outage_within_pyarrow(server: DatasetServer, tmp_path: Path) -> None:
+    server.files = {"a.parquet": to_parquet(make_rows(range(99)))}
+    retrier = Retrier()
+    cache = open_cache([server.get_url("a.parquet")], tmp_path, retrier)
+
+    def fail(path: str) -> int | None:
+        if len(server.requests) > 9:
+            retrier.stop()
+        return 503 if len(server.requests) > 3 else None
+
+    server.fail = fail
+    with pytest.raises(Stopped):
+        cache.load(0)
+    assert not list(tmp_path.iterdir())

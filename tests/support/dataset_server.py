@@ -1,0 +1,109 @@
+"""A loopback server for datasets. It serves plain URLs, and enough of the Hub's API for `huggingface_hub`."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+REPO = "owner/name"
+COMMIT = "c0ffee" + "0" * 34
+CUT_SHORT = 0
+"""As the result of `DatasetServer.fail`, this sends only half of the response."""
+
+
+class Request(NamedTuple):
+    path: str
+    authorization: str | None
+
+
+class DatasetServer(ThreadingHTTPServer):
+    """Serves `files` at `/files/NAME`, and as the dataset `REPO`, whose downloads redirect there.
+
+    Attributes:
+        configs: The `configs` of the dataset's card.
+        download_url: The server to which the Hub's downloads redirect.
+        has_ranges: Whether the server sends parts of files, and ETags.
+        fail: Is called with each request's path, and may return the status of a failure.
+        requests: All requests so far.
+        num_sent_bytes: The size of all files and parts of files that were sent.
+    """
+
+    def __init__(self, files: Mapping[str, bytes]) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.files = dict(files)
+        self.configs: list[dict[str, Any]] | None = None
+        self.download_url = self.url
+        self.has_ranges = True
+        self.fail: Callable[[str], int | None] = lambda _: None
+        self.requests: list[Request] = []
+        self.num_sent_bytes = 0
+
+    def get_url(self, name: str) -> str:
+        return f"{self.url}/files/{name}"
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Ignore clients that hang up early."""
+
+
+@contextmanager
+def serve_dataset(files: Mapping[str, bytes] = {}) -> Iterator[DatasetServer]:
+    with DatasetServer(files) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: DatasetServer
+
+    def do_GET(self) -> None:
+        server = self.server
+        path = unquote(urlsplit(self.path).path)
+        server.requests.append(Request(path, self.headers["Authorization"]))
+        self._failure = server.fail(path)
+        resolve_prefix = f"/datasets/{REPO}/resolve/{COMMIT}/"
+        if self._failure:
+            self._send(self._failure)
+        elif path == f"/api/datasets/{REPO}":
+            card = {"configs": server.configs} if server.configs else {}
+            self._send(200, json.dumps({"id": REPO, "sha": COMMIT, "cardData": card}).encode())
+        elif path == f"/api/datasets/{REPO}/tree/{COMMIT}":
+            tree = [{"type": "file", "path": name, "size": len(data), "oid": ""} for name, data in server.files.items()]
+            self._send(200, json.dumps([{"type": "directory", "path": "data", "oid": ""}, *tree]).encode())
+        elif path.startswith(resolve_prefix):
+            self._send(302, headers={"Location": f"{server.download_url}/files/{self.path[len(resolve_prefix) :]}"})
+        elif path.removeprefix("/files/") in server.files:
+            self._send_file(server.files[path.removeprefix("/files/")])
+        else:
+            self._send(404)
+
+    def _send_file(self, data: bytes) -> None:
+        match = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if match is None or not self.server.has_ranges:
+            self.server.num_sent_bytes += len(data)
+            self._send(200, data)
+            return
+        start = int(match[1])
+        part = data[start : int(match[2]) + 1]
+        self.server.num_sent_bytes += len(part)
+        content_range = f"bytes {start}-{start + len(part) - 1}/{len(data)}"
+        self._send(206, part, {"Content-Range": content_range, "ETag": f'"{hash(data):x}"'})
+
+    def _send(self, status: int, body: bytes = b"", headers: Mapping[str, str] = {}) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Length": str(len(body)), **headers}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body[: len(body) // 2] if self._failure == CUT_SHORT else body)
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Keep the output of tests clean."""
