@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
-from spikemesh.lm.datasets import formats, pieces
-from spikemesh.lm.datasets.files import RangeFile
+from spikemesh.lm.datasets import formats, listing, pieces
+from spikemesh.lm.datasets.files import RangeFile, Retrier
 from spikemesh.lm.datasets.listing import PIECE_BYTES, DataFile, PieceTable
 from tests.support.datasets import (
     ENCODERS,
@@ -115,6 +115,34 @@ def test_dataset_with_a_wrong_column_is_refused_long_before_its_end(tmp_path: Pa
             cache.load(index)
 
 
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("num_missing", [10, 30])
+def test_only_a_majority_of_missing_files_ends_the_reading(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_missing: int
+) -> None:
+    """Only one in several pieces of a compressed file has rows, but a missing file fails in all of its pieces."""
+    monkeypatch.setattr(listing, "PIECE_BYTES", 1000)
+    content = gzip.compress(to_json_lines(ROWS[:100]))
+    data = write_files(tmp_path / "data", {f"{number}.jsonl.gz": content for number in range(40)})
+    cache = open_cache(data, tmp_path / "cache", Retrier())
+    for number in range(num_missing):
+        (data / f"{number}.jsonl.gz").unlink()
+    with pytest.raises(DataError, match="cannot use most") if num_missing > 20 else contextlib.nullcontext():
+        assert len(read_numbers(cache)) == 100 * (40 - num_missing)
+
+
+def test_range_within_a_long_line_reads_little(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "READ_BYTES", 1000)
+    offsets = []
+
+    def read(offset: int, num_bytes: int) -> bytes:
+        offsets.append(offset)
+        return b"{" * num_bytes
+
+    assert not list(formats.iter_rows(RangeFile(read, 10**6), "a.json", range(5000, 9000), "text"))
+    assert max(offsets) < 11_000
+
+
 def test_decompression_bomb_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "MAX_PIECE_BYTES", 3 << 20)
     bomb = gzip.compress(b"a" * (1 << 20)) * 10_000
@@ -136,7 +164,7 @@ def test_held_out_rows_depend_on_neither_the_files_nor_the_pieces(tmp_path: Path
 @pytest.mark.parametrize(("num_files", "num_rows"), [(1, 1), (1, 900), (12, 20), (300, 1)])
 def test_a_little_is_held_out_of_the_smallest_dataset(tmp_path: Path, num_files: int, num_rows: int) -> None:
     files = {f"{n}.txt": to_text(ROWS[n * num_rows : (n + 1) * num_rows]) for n in range(num_files)}
-    (piece,) = map(open_cache(write_files(tmp_path / "data", files), tmp_path / "cache").load, [0])
+    piece = open_cache(write_files(tmp_path / "data", files), tmp_path / "cache").load(0)
     assert 0.02 < len(piece.held_out) / sum(map(len, files.values())) < 0.1
 
 

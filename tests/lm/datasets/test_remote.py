@@ -159,7 +159,7 @@ def test_public_s3_pattern_becomes_pinned_urls(tmp_path: Path, monkeypatch: pyte
         use_s3(monkeypatch, endpoint)
         client = boto3.client("s3")
         client.create_bucket(Bucket="public", ACL="public-read")
-        for name, data in (FILES | {"other.txt": b"<999>"}).items():
+        for name, data in (FILES | {"other.txt": b"<999>", "empty.jsonl": b""}).items():
             client.put_object(Bucket="public", Key=f"a b/{name}", Body=data, ACL="public-read")
         assert read_numbers(open_cache(["s3://public/a b/*.jsonl"], tmp_path)) == list(range(400))
 
@@ -210,6 +210,17 @@ def test_outage_skips_no_file(server: DatasetServer, tmp_path: Path, status: int
     server.fail = fail
     assert read_numbers(cache) == list(range(400))
     assert str(status) in str(outages[30]) and retrier.outage is None
+
+
+@pytest.mark.parametrize("status", [404, 500])
+def test_broken_file_is_skipped_and_tried_again_later(server: DatasetServer, tmp_path: Path, status: int) -> None:
+    server.files = FILES
+    cache = open_cache([server.get_url("part-{00..03}.jsonl?download=true")], tmp_path, Retrier())
+    server.fail = lambda path: status if "part-03" in path else None
+    assert read_numbers(cache) == list(range(300))
+    server.fail = lambda _: None
+    assert read_numbers(cache) == list(range(400))
+    assert b'"text"' not in bytes(cache.load(0).train), "the query does not hide the format"
 
 
 def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import pytest
 
 from spikemesh.errors import DataError
 from spikemesh.lm.datasets import pieces
+from spikemesh.lm.datasets.files import Retrier
 from spikemesh.lm.datasets.pieces import PieceCache
 from spikemesh.lm.datasets.stream import MAX_OPEN_PIECES, Position, SpanStream
 from spikemesh.lm.tokenizer import Tokenizer
@@ -130,13 +130,12 @@ def test_large_dataset_needs_little_traffic_and_disk(
 @pytest.mark.usefixtures("small_pieces")
 def test_open_pieces_bridge_an_outage(server: DatasetServer, tmp_path: Path) -> None:
     server.files = {"a.jsonl": to_json_lines(ROWS)}
-    stream = open_stream(open_cache([server.get_url("a.jsonl")], tmp_path))
+    stream = open_stream(open_cache([server.get_url("a.jsonl")], tmp_path, Retrier()))
     read(stream, 1)
-    is_over = threading.Event()
-    server.fail = lambda _: None if is_over.wait() else 503
+    server.fail = lambda _: 503
     num_spans = 0
     while stream.is_ready(1):
         num_spans += len(read(stream, 1))
     assert 100 < num_spans < 300
-    is_over.set()
+    server.fail = lambda _: None
     assert len(read(stream, 100)) == 100

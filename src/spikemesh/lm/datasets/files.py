@@ -19,7 +19,7 @@ from typing import IO, Any, TypeVar
 from urllib.parse import quote
 
 from spikemesh.errors import DataError
-from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable
+from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable, Unreadable
 from spikemesh.lm.datasets.listing import HASH_PIN, DataFile, Folder, Hub, Listing, Web
 from spikemesh.utils.files.os_errors import os_errors
 
@@ -31,6 +31,8 @@ MAX_DELAY_S = 30.0
 
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
+MAX_FILE_FAILURES = 16
+"""A file counts as missing once its server has failed this often in a row, which takes about four minutes."""
 
 DOWNLOAD_BLOCK_BYTES = 1 << 20
 
@@ -140,8 +142,8 @@ class DatasetFiles:
     def open(self, file: DataFile, scratch_folder: Path) -> Iterator[RangeFile]:
         """Open a file. If it is pinned by its hash, download it into `scratch_folder` first.
 
-        Opening and reading raise `DataError` if the file is gone or has changed, `Unavailable` if the retrier gives up,
-        and `Stopped` if it is stopped.
+        Opening and reading raise `Unreadable` if the file is gone or has changed, `Unavailable` if the retrier gives
+        up, and `Stopped` if it is stopped.
         """
         if not HASH_PIN.fullmatch(file.pin):
             yield RangeFile(partial(self._read_patiently, file), file.num_bytes)
@@ -157,15 +159,22 @@ class DatasetFiles:
 
     def _call_patiently(self, read: Callable[[], Result]) -> Result:
         """Repeat `read` through any outage. A missing file is no proof of damage: its drive may be unplugged."""
+        num_failures = 0
 
         def attempt() -> Result:
+            nonlocal num_failures
             try:
                 return read()
-            except FileMissing as error:
-                files = self.listing.train
-                if not any(map(self._can_read, random.sample(files, min(NUM_PROBES, len(files))))):
+            except (FileMissing, Unavailable) as error:
+                num_failures += 1
+                is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
+                others = random.sample(self.listing.train, min(NUM_PROBES, len(self.listing.train)))
+                if not is_missing or not any(map(self._can_read, others)):
                     raise Unavailable(error.problem, hint=error.hint) from error
-            return read()  # An outage may have ended just now. If not, the file is gone.
+            try:
+                return read()  # An outage may have ended just now. If not, the file is gone.
+            except Unavailable as error:
+                raise FileMissing(error.problem) from error
 
         return self.retrier.call(attempt)
 
@@ -174,7 +183,7 @@ class DatasetFiles:
             self._read(file, 0, 1)
         except (FileMissing, Unavailable):
             return False
-        except DataError:  # The file has changed, but its server works.
+        except Unreadable:  # The file has changed, but its server works.
             return True
         return True
 
@@ -190,12 +199,12 @@ class DatasetFiles:
         with self._client.get(url, {"Range": f"bytes={offset}-{last}"}) as response:
             # Every response is checked, because a file may be replaced between two requests.
             if file.pin and response.headers.get("ETag") != file.pin:
-                raise DataError("changed since the run was created: it has another ETag")
+                raise Unreadable("changed since the run was created: it has another ETag")
             if read_file_size(response) != file.num_bytes:
-                raise DataError("changed since the run was created: it has another size")
+                raise Unreadable("changed since the run was created: it has another size")
             is_whole_file = response.status == HTTPStatus.OK and offset == 0
             if not is_whole_file and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
-                raise DataError("its server does not send the requested part of it")
+                raise Unreadable("its server does not send the requested part of it")
             return _read_exactly(response, num_bytes)
 
     def _download(self, file: DataFile, copy: IO[bytes]) -> None:
@@ -206,13 +215,13 @@ class DatasetFiles:
             copy.write(block)
             self.num_read_bytes += len(block)
         if f"sha256={digest.hexdigest()}" != file.pin:
-            raise DataError("does not have the hash that the run names")
+            raise Unreadable("does not have the hash that the run names")
 
     def _iter_blocks(self, file: DataFile) -> Iterator[bytes]:
         """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
         with self._client.get(file.name, {}) as response:
             if read_file_size(response) != file.num_bytes:
-                raise DataError("changed since the run was created: it has another size")
+                raise Unreadable("changed since the run was created: it has another size")
             for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
                 yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
 

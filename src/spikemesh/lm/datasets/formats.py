@@ -18,12 +18,11 @@ import gzip
 import io
 import json
 import math
-import zlib
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import IO, Any, cast
 
-from spikemesh.errors import DataError
+from spikemesh.errors import DataError, SpikemeshError
 from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
 from spikemesh.lm.data.extraction import GZIP_MAGIC, ZSTD_MAGIC, import_pyarrow
 from spikemesh.lm.data.layout import get_suffix
@@ -35,7 +34,7 @@ from spikemesh.lm.data.tables import (
     decode_json,
     read_row,
 )
-from spikemesh.lm.datasets.files import RangeFile
+from spikemesh.lm.datasets.files import RangeFile, Stopped
 from spikemesh.utils.files.text import find_bom_encoding
 
 Row = bytes | DataError
@@ -54,6 +53,8 @@ MAX_JSON_BYTES = 256 << 20
 """The limit for a file with a single JSON array, which is parsed in memory."""
 
 READ_BYTES = 1 << 20
+LARGE_READ_BYTES = 4 << 20
+"""Each read is a request. Large reads need fewer of them, but fetch more beyond the end of a range."""
 BATCH_ROWS = 256
 
 
@@ -84,7 +85,9 @@ def iter_rows(file: RangeFile, name: str, offsets: range, column: str) -> Iterat
                 yield from _iter_json_lines(_iter_lines_at(file, offsets), column)
             elif 0 in offsets:
                 yield from _iter_json_array(io.BufferedReader(file, READ_BYTES), column)
-    except (OSError, EOFError, ValueError, NotImplementedError, zlib.error) as error:  # These cover pyarrow's too.
+    except (SpikemeshError, Stopped):
+        raise
+    except Exception as error:  # A damaged file can make pyarrow raise almost any of the built-in exceptions.
         raise DataError(f"damaged ({error}); download or copy it again") from error
 
 
@@ -133,9 +136,11 @@ def _iter_lines_at(file: RangeFile, offsets: range) -> Iterator[bytes | None]:
     """Yield the lines that start at `offsets`."""
     stream = io.BufferedReader(file, READ_BYTES)
     stream.seek(max(0, offsets.start - 1))
+    is_at_line_start = offsets.start == 0
+    while not is_at_line_start and stream.tell() < offsets.stop:  # Skip the end of a line that has started earlier.
+        rest = stream.readline(READ_BYTES)
+        is_at_line_start = rest.endswith(b"\n") or not rest
     lines = _iter_lines(stream)
-    if offsets.start:
-        next(lines, None)  # This is the end of a line that has started earlier.
     while stream.tell() < offsets.stop and stream.peek(1):
         yield next(lines)
 
@@ -196,7 +201,7 @@ def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, 
     owned = widen_to_large_segments(offsets, file.num_bytes)
     if not owned:
         return
-    source = io.BufferedReader(file, READ_BYTES)
+    source = io.BufferedReader(file, LARGE_READ_BYTES)
     for row in _iter_stream(source, head, suffix, column):
         last_offset = source.tell() - 1
         if last_offset >= owned.stop:
@@ -252,7 +257,7 @@ def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]
     from pyarrow import parquet
 
     # Without `pre_buffer`, pyarrow reads a row group in blocks, and only as far as it is needed.
-    table = parquet.ParquetFile(file, buffer_size=4 * READ_BYTES, pre_buffer=False)
+    table = parquet.ParquetFile(file, buffer_size=LARGE_READ_BYTES, pre_buffer=False)
     groups = [table.metadata.row_group(number) for number in range(table.num_row_groups)]
     columns = [column] if column in table.schema_arrow.names else None
 

@@ -35,8 +35,16 @@ class Unavailable(DataError):
     """A request has failed in a way that says nothing about the file, so it is worth repeating."""
 
 
-class FileMissing(DataError):
+class Unreadable(DataError):
+    """A file cannot be read as it was listed, whatever its content."""
+
+
+class FileMissing(Unreadable):
     """A file cannot be had. Either it is gone, or the whole dataset is out of reach for now."""
+
+
+class FileTooShort(Unreadable):
+    """A file does not have the requested range of bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +67,7 @@ class Client:
 
         Raises:
             Unavailable: If the connection or the server fails, also while the response is read.
-            FileMissing: If the server refuses the request, or if the address is not allowed.
+            Unreadable: If the server refuses the request, or if the address is not allowed.
         """
         try:
             with self._follow_redirects(url, headers) as response:
@@ -67,6 +75,8 @@ class Client:
         except (OSError, HTTPException) as error:
             reason = error.reason if isinstance(error, URLError) else error
             raise Unavailable(f"the connection to {urlsplit(url).netloc} failed ({reason})") from error
+        except UnicodeError:
+            raise FileMissing(f"{url!r:.200} leads to an invalid host name") from None
 
     def _follow_redirects(self, url: str, headers: Mapping[str, str]) -> HTTPResponse:
         for _ in range(MAX_REDIRECTS):
@@ -75,6 +85,8 @@ class Client:
                 response: HTTPResponse = self._opener.open(request, timeout=TIMEOUT_S)
             except HTTPError as error:
                 error.close()
+                if error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                    raise FileTooShort("the file ends before the requested part") from None
                 if error.code not in REDIRECTS:
                     is_temporary = error.code >= 500 or error.code in TEMPORARY_CLIENT_ERRORS
                     problem = f"{request.host} answered with HTTP status {error.code}"
@@ -116,11 +128,7 @@ def _check_public(url: str) -> None:
     hint = "If you trust the run's admin with the servers in your network, allow private addresses."
     if parts.scheme != "https":
         raise FileMissing(f"the dataset is at {parts.netloc}, which does not use HTTPS.", hint=hint)
-    try:
-        addresses = socket.getaddrinfo(parts.hostname, None, type=socket.SOCK_STREAM)
-    except UnicodeError:
-        raise FileMissing(f"{parts.hostname} is not a valid host name") from None
-    for *_, socket_address in addresses:
+    for *_, socket_address in socket.getaddrinfo(parts.hostname, None, type=socket.SOCK_STREAM):
         address = ipaddress.ip_address(socket_address[0])
         address = getattr(address, "ipv4_mapped", None) or address
         if not address.is_global:

@@ -66,7 +66,9 @@ def list_hub_files(location: str, retrier: Retrier) -> HubFiles:
     entries = [config.data_files] if isinstance(config.data_files, str) else config.data_files
     if not entries:
         data_files = [file for file in _match(files, config.data_dir, ["**"]) if _is_data(file.name)]
-        return HubFiles(origin, data_files, None)
+        # A repository that has shards may also have the files that they were made from.
+        shards = _match(files, config.data_dir, ["data/*-[0-9][0-9][0-9][0-9][0-9]-of-[0-9]*"])
+        return HubFiles(origin, shards or data_files, None)
     splits = {}
     for entry in entries:
         named = _SplitFiles(layout.TRAIN, entry) if isinstance(entry, str) else entry

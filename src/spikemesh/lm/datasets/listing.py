@@ -52,6 +52,11 @@ class DataFile(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     num_bytes: Annotated[int, Meta(ge=1)]
     pin: ShortText = ""
 
+    @property
+    def path(self) -> str:
+        """The name without the query of a URL, so that it ends with the file's extension."""
+        return self.name.partition("?")[0] if is_plain_url(self.name) else self.name
+
 
 class Hub(msgspec.Struct, frozen=True, tag="hub", forbid_unknown_fields=True):
     """The files are in one commit of a dataset repository on the Hugging Face Hub."""

@@ -1,7 +1,8 @@
 """Decode the pieces of a dataset into files in a cache, from which training reads text at random offsets.
 
-A cache file holds the text of the documents without separators, then the offset at which each ends, and then the
-numbers of all documents and of those for training. The held-out documents come last. Integers are little-endian int64.
+A cache file holds the text of the documents without separators, then the offset at which each ends, and then a
+trailer. That has the numbers of all documents and of those for training, and whether all files could be read. The
+held-out documents come last. Integers are little-endian int64.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import struct
 from array import array
-from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,9 +22,9 @@ from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.encoding import NotText
 from spikemesh.lm.datasets.files import DatasetFiles
-from spikemesh.lm.datasets.formats import Row, iter_rows, widen_to_large_segments
-from spikemesh.lm.datasets.http import Unavailable
-from spikemesh.lm.datasets.listing import HASH_PIN, DataFile, FilePart, PieceTable
+from spikemesh.lm.datasets.formats import iter_rows, widen_to_large_segments
+from spikemesh.lm.datasets.http import Unavailable, Unreadable
+from spikemesh.lm.datasets.listing import HASH_PIN, DataFile, FilePart, Folder, PieceTable
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -38,7 +38,7 @@ MAX_HELD_OUT_BYTES = 1 << 20
 """A piece keeps only about this much of its held-out text."""
 
 MAX_PIECE_BYTES = 512 << 20
-MAX_PIECE_DOCUMENTS = 4_000_000
+MAX_PIECE_ROWS = 4_000_000
 """A piece that decodes to more than this is cut off, so that a hostile file can fill neither disk nor memory."""
 
 MAX_KEPT_BYTES = 256 << 20
@@ -49,7 +49,7 @@ MIN_JUDGED_PIECES = 8
 """A dataset is given up only after this many files and pieces were tried, or else all of them."""
 MAX_LISTED_PROBLEMS = 8
 
-TRAILER = struct.Struct("<qq")
+TRAILER = struct.Struct("<qq?")
 
 
 class Piece(NamedTuple):
@@ -84,7 +84,38 @@ class Skipped:
         """Return an error that states `problem`, and its most telling example."""
         for name, error in sorted(self.examples.items(), key=lambda item: isinstance(item[1], NotText)):
             return DataError(f"{problem}, such as {name}: {error.problem}", hint=error.hint)
-        return DataError(problem)
+        return DataError(f"{problem}: its rows are empty.", hint="Select another column (--column).")
+
+
+@dataclass
+class _Usability:
+    """Estimates how much of a dataset is usable, from the parts of files that were tried.
+
+    A file that cannot be read fails in each of its parts, but only some parts of a compressed file have rows. One
+    common ratio would thus overrate the missing files.
+    """
+
+    num_tried_bytes: int = 0
+    num_unreadable_bytes: int = 0
+    num_judged_bytes: int = 0
+    """The size of the parts that had rows."""
+    num_good_bytes: float = 0.0
+
+    def add_rows(self, part_bytes: int, num_rows: int, num_good_rows: int) -> None:
+        self.num_tried_bytes += part_bytes
+        if num_rows:
+            self.num_judged_bytes += part_bytes
+            self.num_good_bytes += part_bytes * num_good_rows / num_rows
+
+    def add_unreadable(self, part_bytes: int) -> None:
+        self.num_tried_bytes += part_bytes
+        self.num_unreadable_bytes += part_bytes
+
+    @property
+    def fraction(self) -> float:
+        readable_fraction = 1 - self.num_unreadable_bytes / max(1, self.num_tried_bytes)
+        good_fraction = self.num_good_bytes / self.num_judged_bytes if self.num_judged_bytes else 1.0
+        return readable_fraction * good_fraction
 
 
 class PieceCache:
@@ -105,8 +136,7 @@ class PieceCache:
         self._files = files
         self._folder = folder
         self._table = PieceTable(listing.validation if is_validation else listing.train)
-        self._num_good_rows = Counter[DataFile]()
-        self._num_bad_rows = Counter[DataFile]()
+        self._usability = _Usability()
         self._tried_files = set[DataFile]()
         self._tried_pieces = set[int]()
         self.id = blake3(ascii((listing, is_validation)).encode()).hexdigest(length=8)
@@ -124,9 +154,10 @@ class PieceCache:
         """
         path = self._get_path(index)
         with contextlib.suppress(OSError, ValueError):
-            piece = _open_piece(path)
-            if len(piece.train):
-                self._num_good_rows.update(part.file for part in self._table[index])
+            piece, is_complete = _open_piece(path)
+            if is_complete:  # Otherwise a missing file may have returned.
+                num_documents = len(piece.train.documents)
+                self._usability.add_rows(self._table.num_bytes // len(self), num_documents, num_documents)
                 return piece
         with os_errors("creating", self._folder):
             make_folder(self._folder)
@@ -134,7 +165,7 @@ class PieceCache:
         self._tried_pieces.add(index)
         self._check_mostly_usable()
         with os_errors("reading", path):
-            return _open_piece(path)
+            return _open_piece(path)[0]
 
     def release(self, needed: Collection[int]) -> None:
         """Delete all but the `needed` pieces, and whatever another dataset or a crash has left in the folder."""
@@ -160,10 +191,8 @@ class PieceCache:
         ends = array("q", [0])
         held_out = []
         num_held_out_bytes = 0
-        for name, document in self._iter_documents(index):
-            if ends[-1] + len(document) > MAX_PIECE_BYTES or len(ends) > MAX_PIECE_DOCUMENTS:
-                self._skip_file(name, DataError("it decodes to too much text at once; split it into smaller files"))
-                break
+        num_unreadable_bytes = self._usability.num_unreadable_bytes
+        for document in self._iter_documents(index):
             num_train_bytes = self._count_train_bytes(document)
             if num_train_bytes:
                 ends.append(ends[-1] + num_train_bytes)
@@ -176,7 +205,8 @@ class PieceCache:
             ends.append(ends[-1] + len(document))
             yield document
         yield np.array(ends, "<i8").tobytes()
-        yield TRAILER.pack(len(ends) - 1, num_train_documents)
+        is_complete = self._usability.num_unreadable_bytes == num_unreadable_bytes
+        yield TRAILER.pack(len(ends) - 1, num_train_documents, is_complete)
 
     def _count_train_bytes(self, document: bytes) -> int:
         """Return the size of the start of a document that is not held out.
@@ -191,59 +221,69 @@ class PieceCache:
         percentile = int.from_bytes(blake3(document).digest(length=8)) % 100
         return 0 if percentile < HELD_OUT_PERCENT else len(document)
 
-    def _iter_documents(self, index: int) -> Iterator[tuple[str, bytes]]:
-        """Yield the file's name and the text of each document of a piece, and count what is skipped."""
+    def _iter_documents(self, index: int) -> Iterator[bytes]:
+        """Yield the documents of a piece, up to its limits."""
+        num_bytes = 0
+        num_rows = 0
         for part in self._table[index]:
-            file = part.file
-            self._tried_files.add(file)
-            for row in self._iter_rows(part):
-                if isinstance(row, bytes):
-                    self._num_good_rows[file] += 1
-                    yield file.name, row
-                    continue
-                self.skipped.add_example(file.name, row)
-                if not isinstance(row, NotText):  # Images and the like were never meant as text.
-                    self._num_bad_rows[file] += 1
+            for text in self._iter_texts(part):
+                num_bytes += len(text)
+                num_rows += 1
+                if num_bytes > MAX_PIECE_BYTES or num_rows > MAX_PIECE_ROWS:
+                    self._skip_file(part.file, DataError("it decodes to too much at once; split it into smaller files"))
+                    return
+                if text:
+                    yield text
 
-    def _iter_rows(self, part: FilePart) -> Iterator[Row]:
-        """Yield the rows of a part of a file. An error that ends the file is the last of them."""
+    def _iter_texts(self, part: FilePart) -> Iterator[bytes]:
+        """Yield the text of each row in a part of a file, which is empty for a bad row. Count what is skipped."""
         file, offsets = part
+        self._tried_files.add(file)
         if HASH_PIN.fullmatch(file.pin):  # Each piece that opens such a file downloads all of it.
             offsets = widen_to_large_segments(offsets, file.num_bytes)
+        if not offsets:
+            return
+        num_rows = 0
+        num_good_rows = 0
         try:
-            if offsets:
-                with self._files.open(file, self._folder) as opened:
-                    for row in iter_rows(opened, file.name, offsets, self._files.listing.column):
-                        self.skipped.num_rows += isinstance(row, DataError)
-                        yield row
+            with self._files.open(file, self._folder) as opened:
+                for row in iter_rows(opened, file.path, offsets, self._files.listing.column):
+                    if isinstance(row, DataError):
+                        self.skipped.num_rows += 1
+                        self.skipped.add_example(file.name, row)
+                    text = row if isinstance(row, bytes) else b""
+                    num_rows += 1
+                    num_good_rows += bool(text)
+                    yield text
         except Unavailable:
             raise
+        except Unreadable as error:
+            self._skip_file(file, error)
+            self._usability.add_unreadable(len(offsets))
+            return
         except (DataError, MissingPackage) as error:
-            reason = error if isinstance(error, DataError) else DataError(error.problem)
-            self._skip_file(file.name, reason)
-            yield reason
+            self._skip_file(file, error if isinstance(error, DataError) else DataError(error.problem))
+            if isinstance(error, NotText) and isinstance(self._files.listing.origin, Folder):
+                return  # A user's folder may also hold images and the like, which were never meant as text.
+            num_rows += 1
+        self._usability.add_rows(len(offsets), num_rows, num_good_rows)
 
-    def _skip_file(self, name: str, reason: DataError) -> None:
-        self.skipped.files.add(name)
-        self.skipped.add_example(name, reason)
+    def _skip_file(self, file: DataFile, reason: DataError) -> None:
+        self.skipped.files.add(file.name)
+        self.skipped.add_example(file.name, reason)
 
     def _check_mostly_usable(self) -> None:
         has_enough_files = len(self._tried_files) >= min(MIN_JUDGED_FILES, len(self._table.files))
         has_enough_pieces = len(self._tried_pieces) >= min(MIN_JUDGED_PIECES, len(self))
-        if not (has_enough_files and has_enough_pieces):
-            return
-        num_rows = self._num_good_rows + self._num_bad_rows
-        num_bytes = sum(file.num_bytes for file in num_rows)
-        num_bad_bytes = sum(file.num_bytes * count / num_rows[file] for file, count in self._num_bad_rows.items())
-        if 2 * num_bad_bytes > num_bytes:
+        if has_enough_files and has_enough_pieces and self._usability.fraction < 0.5:
             raise self.skipped.explain("cannot use most of the dataset")
 
 
-def _open_piece(path: Path) -> Piece:
-    """Open a cache file. Raise `ValueError` if it is damaged."""
+def _open_piece(path: Path) -> tuple[Piece, bool]:
+    """Return a cached piece, and whether all of its files could be read. Raise `ValueError` if it is damaged."""
     with path.open("rb") as file:
         trailer_offset = file.seek(-TRAILER.size, 2)
-        num_documents, num_train_documents = TRAILER.unpack(file.read())
+        num_documents, num_train_documents, is_complete = TRAILER.unpack(file.read())
         index_bytes = 8 * (num_documents + 1)
         if not 0 <= num_train_documents <= num_documents or index_bytes > trailer_offset:
             raise ValueError(f"{path} has an invalid trailer")
@@ -251,7 +291,8 @@ def _open_piece(path: Path) -> Piece:
         ends = np.frombuffer(file.read(index_bytes), "<i8")
     if ends[0] != 0 or ends[-1] != num_text_bytes or (np.diff(ends) <= 0).any():
         raise ValueError(f"{path} has an invalid index")
-    return Piece(
+    piece = Piece(
         train=ConcatenatedText.from_file(path, ends[: num_train_documents + 1]),
         held_out=ConcatenatedText.from_file(path, ends[num_train_documents:]),
     )
+    return piece, is_complete

@@ -66,14 +66,14 @@ def list_dataset(locations: Sequence[str], column: str) -> Found:
 def _find_splits_by_name(files: Sequence[DataFile], skipped: dict[str, str]) -> dict[str, str]:
     """Return the split of each file that is used, and add the others to `skipped`."""
     # What all names start with, such as the host of URLs, says nothing about splits.
-    common_start = os.path.commonprefix([file.name for file in files])  # noqa: RUF071 (These may be URLs.)
+    common_start = os.path.commonprefix([file.path for file in files])  # noqa: RUF071 (These may be URLs.)
     prefix_length = common_start.rfind("/") + 1
-    names = {file.name[prefix_length:]: file.name for file in files}
-    sizes = {file.name[prefix_length:]: file.num_bytes for file in files}
+    paths = {file.name: file.path[prefix_length:] for file in files}
+    sizes = {paths[file.name]: file.num_bytes for file in files}
     splits = layout.find_splits(sizes)
     unused = layout.find_unused(sizes, splits, for_scoring=False)
-    skipped.update({names[name]: reason for name, reason in unused.items()})
-    return {names[name]: splits.get(name, layout.TRAIN) for name in names if name not in unused}
+    skipped.update({name: unused[path] for name, path in paths.items() if path in unused})
+    return {name: splits.get(path, layout.TRAIN) for name, path in paths.items() if path not in unused}
 
 
 def _list_local_files(path: Path, skipped: dict[str, str]) -> tuple[Folder, list[DataFile]]:

@@ -119,26 +119,30 @@ class SpanStream:
         )
 
     def is_ready(self, num_spans: int) -> bool:
-        """Return whether that many spans can be read without waiting for the piece that is being loaded."""
-        while self._loading is not None and self._loading.done():
-            if not self._wants_piece() and self._has_spans(num_spans):
-                break
-            self._open_loaded()
-        return self._loading is None or self._has_spans(num_spans)
+        """Return whether `num_spans` spans can be read without waiting for a download.
 
-    def read_span(self) -> Tokens:
-        """Return the next span [span_tokens + 1], and wait for a download if necessary.
+        If fewer are left in this epoch, the answer applies only to those.
 
         Raises:
             DataError: If the dataset is unusable.
         """
-        while not self.is_ready(1) or not self._open:
-            if self._loading is not None:
-                self._open_loaded()
-            elif self._num_spans:
-                self._start_epoch(Position(dataset=self._pieces.id, epoch=self._epoch + 1))
-            else:
-                raise self._pieces.explain_emptiness()
+        while self._loading is not None and self._loading.done():
+            if not self._wants_piece() and self._has_spans(num_spans):
+                break
+            self._open_loaded()
+        if self._loading is not None:
+            return self._has_spans(num_spans)
+        if self._open:
+            return True
+        if self._num_spans == 0:
+            raise self._pieces.explain_emptiness()
+        self._start_epoch(Position(dataset=self._pieces.id, epoch=self._epoch + 1))
+        return False
+
+    def read_span(self) -> Tokens:
+        """Return the next span [span_tokens + 1], and wait for a download if necessary. Raise as `is_ready` does."""
+        while not self.is_ready(1):
+            self._open_loaded()
         rng = np.random.default_rng([self._seed, self._epoch, self._num_spans])
         piece = self._open[rng.integers(len(self._open))]
         piece_seed = [self._seed, self._epoch, piece.index]

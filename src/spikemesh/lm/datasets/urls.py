@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.datasets.files import Retrier, read_file_size
-from spikemesh.lm.datasets.http import Client
+from spikemesh.lm.datasets.http import Client, FileTooShort
 from spikemesh.lm.datasets.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
 
 NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
@@ -102,6 +102,8 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
 
     try:
         num_bytes, etag, has_ranges = retrier.call(ask)
+    except FileTooShort:
+        return DataFile(url, 0)
     except DataError as error:
         hint = "For numbered files, write a range such as {000..031}." if "*" in url else "Check the URL."
         raise DataError(f"cannot use {url}: {error.problem}.", hint=hint) from error
