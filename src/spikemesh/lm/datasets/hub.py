@@ -69,7 +69,7 @@ def list_hub_files(location: str, retrier: Retrier) -> HubFiles:
         # A repository that has shards may also have the files that they were made from.
         shards = _match(files, config.data_dir, ["data/*-[0-9][0-9][0-9][0-9][0-9]-of-[0-9]*"])
         return HubFiles(origin, shards or data_files, None)
-    splits = {}
+    splits = dict[str, str]()
     for entry in entries:
         named = _SplitFiles(layout.TRAIN, entry) if isinstance(entry, str) else entry
         # A dataset with a single split may call it anything.
