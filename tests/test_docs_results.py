@@ -25,7 +25,7 @@ CELLS = {label.strip(): [cell.strip() for cell in cells] for label, *cells in TA
 DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchmarks" / "results").glob("*.json")}
 LINES = {f"{stem}:{line['name']}": line for stem, document in DOCUMENTS.items() for line in document["results"]}
 
-DEMO = "swarm_quality:seed{0,1}"
+DEMO = "swarm_quality:seed0"
 MERGE = "merge_checkpoints.avx2:side.{400MB,3GB}"
 LARGE_MERGE = "merge_checkpoints.avx2:shape"
 COMPRESSION = "swarm_scaling.compression:nano"
@@ -137,6 +137,9 @@ ROWS = {
     "`1b-deep`": ("depth.preset:loss.{before,after}", "bpb"),
     "Width 48": ("depth.narrow:loss.{before,after}", "bpb"),
     "Width 48 with frozen blocks": ("depth.narrow:loss.{before,frozen}", "bpb"),
+    "Spiking model after one CPU hour": ("quality.books:spiking.loss", "bpb"),
+    "Transformer after one CPU hour": ("quality.books:transformer.loss", "bpb"),
+    "Spiking model after 20 CPU minutes": ("quality.books:spiking_20min.loss", "bpb"),
     "Bytes per token": ("quality.tokens:vocabulary{1024,2048,4096,8192,16384}", ".2f"),
 }
 
@@ -179,6 +182,11 @@ PHRASES = {
     "would train on {} tokens/s, or {} bytes/s": ("gpu_step.step:10b.fused.{speed,speed.books}", ",.0f"),
     "a token has {} bytes with the vocabulary of `1b`, and {}": ("gpu_step.step:{1b,10b}.bytes_per_token", ".2f"),
     "trained `1b` on {} MB": ("billion.swarm:trained", ".1 MB"),
+    "model's loss is {} times as high, and": ("quality.books:ratio", ".3f"),
+    "reaches {} bpb and the transformer {}": ("quality.wikitext:{spiking,transformer}.loss", "bpb"),
+    "binary spikes cost {} bpb": ("quality.ablations:prose.binary.cost", "bpb"),
+    "gains {} bpb on prose and {} on code": ("quality.ablations:{prose,code}.copy_head.gain", "bpb"),
+    "model reads text {} times as fast as the earlier": ("quality.speed:chosen.speedup", ".1f"),
     "All three ended with {} digest": ("billion.swarm:digests", ".0f"),
 }
 
@@ -206,11 +214,12 @@ EARLIER_ROWS = {
 }
 
 MISSED_TARGETS = (
+    "quality.books:ratio",
     "edge.bandwidth:1b.share",
     "gpu_step.step:1b.fused.traffic",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
-    "swarm_quality:seed1.wall_seconds",
+    "swarm_quality:seed0.wall_seconds",
     "different_data.digits:rounds50.equal",
     "partitions.long:1+1.from_start.16_rounds.{gossip,bucket}.sealer_on_{neither,first,second,both}.excess",
     "merge_checkpoints.avx2:side.3GB.faster_than.{crdt_merge,mergekit_linear}",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from statistics import mean
 
 import numpy as np
 import pytest
@@ -51,7 +50,7 @@ def test_link_target_exists(target: str) -> None:
 
 
 def read_demo_loss(model: str) -> float:
-    return nats_to_bits(mean(read_result("swarm_quality", f"seed{seed}.loss.{model}") for seed in (0, 1)))
+    return nats_to_bits(read_result("swarm_quality", f"seed0.loss.{model}"))
 
 
 def test_results_table_matches_the_committed_benchmarks() -> None:
