@@ -119,7 +119,7 @@ def test_the_search_has_nine_trials_and_follows_improvements(start: Recipe, sign
     best = tuning.find_best(trials).recipe
     assert all(np.sign(get_values(best) - get_values(start)) == sign)
     assert best.scale_to(best.cpu_s) == best
-    assert best.scale_to(quality.HOUR_S).model.d_model == 2 * best.model.d_model
+    assert best.scale_to(16 * best.cpu_s).model.d_model == 2 * best.model.d_model
 
 
 @pytest.mark.parametrize(
