@@ -131,16 +131,13 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.inference": _layer("inference runs without torch", "kernels lm.tokenizer lm.model", "numpy"),
     "lm.data": _layer(
-        "a dataset is text for any model", "utils.files lm.tokenizer", "numpy msgspec", "pyarrow datasets"
-    ),
-    "lm.datasets": _layer(
         "a worker streams text without any library that its format does not need",
-        "utils.files lm.tokenizer lm.data",
+        "utils.files lm.tokenizer",
         "numpy msgspec blake3",
         "pyarrow huggingface_hub fsspec s3fs",
     ),
     "lm.train": _layer(
-        "training runs without a network, once its dataset is loaded",
+        "training knows a dataset only as batches, and nothing of peers",
         f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer lm.layers lm.model lm.data",
         "numpy torch msgspec",
         "bitsandbytes",

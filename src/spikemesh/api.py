@@ -18,19 +18,19 @@ from pathlib import Path
 from spikemesh.errors import require_extras
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.presets import with_rounds
-from spikemesh.notices import Notice
-from spikemesh.run.config.node_config import encode_path
+from spikemesh.notices import Notice, log_notice
+from spikemesh.run.config.node_config import encode_dataset
 from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
-from spikemesh.utils.files.hub import check_dataset_exists
+from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
 
 def create(
     folder: str | Path,
     *,
-    data: str | Path | None = None,
+    data: str | Path | Sequence[str] | None = None,
     column: str | None = None,
     name: str = "spikemesh",
     init_from: str | Path | Run | None = None,
@@ -53,9 +53,10 @@ def create(
 
     Args:
         folder: The folder for your node, the first of the run. It must be new or empty.
-        data: A text file or a folder of text. The tokenizer is learned from this text, and the initial firing
-            thresholds are tuned on it. Your node also trains on it when you `join`. None uses the source code of
-            Python's standard library. A warning is logged if the text is too small to fill half of the vocabulary.
+        data: `"hf:OWNER/NAME[:CONFIG]"`, or URLs, which all workers then stream. If it is a local file or folder, only
+            your node trains on it, and other workers bring their own. A sample of it gives the tokenizer, the initial
+            firing thresholds and the validation set. None uses the source code of Python's standard library. A warning
+            is logged if the text is too small to fill half of the vocabulary.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
         init_from: An earlier run, the path of one of its restore points (older models that its node has kept), or a
@@ -97,16 +98,21 @@ def create(
         if fit.warning is not None:
             logging.getLogger(__name__).warning("%s", fit.warning)
 
+    def log_if_warning(notice: Notice) -> None:
+        if notice.level == "warning":
+            log_notice(notice)
+
     check_run_name(name)
     check_seed(seed)
-    check_dataset_exists(data)
+    location = None if data is None else join_locations(data)
+    check_dataset_exists(location)
     check_dataset_exists(eval_data)
     request = RunRequest(
         name=name,
         init_from=init_from.path if isinstance(init_from, Run) else _to_path(init_from),
-        data=_to_path(data),
+        data=location,
         column=column,
-        eval_data=_to_path(eval_data),
+        eval_data=None if eval_data is None else str(eval_data),
         preset=preset,
         overrides=with_rounds(overrides, rounds),
         seed=seed,
@@ -115,7 +121,7 @@ def create(
         public=public,
     )
     run_folder = RunFolder(Path(folder))
-    create_requested_run(run_folder, request, on_tokenizer=log_warning)
+    create_requested_run(run_folder, request, on_notice=log_if_warning, on_tokenizer=log_warning)
     return Run(run_folder, SPIKING_MODEL)
 
 
@@ -144,7 +150,6 @@ def join(
     *,
     data: str | Path | None = None,
     column: str | None = None,
-    data_shard: tuple[int, int] | str | None = None,
     seed: int | None = None,
     train: bool | None = None,
     threads: int | None = None,
@@ -173,11 +178,9 @@ def join(
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
         folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
-        data: A text file or a folder of text to train on. It may be omitted if the folder has a saved one, or if the
-            run was created without data, and so trains on the source code of Python's standard library.
-        column: The column of a table that holds the text or the chat turns. The default is `"text"`.
-        data_shard: A pair `(i, n)` or a string `"i/n"`, to train on shard `i` of `n` equal parts of the dataset. `i`
-            counts from 0, like a torch rank. The default is the whole dataset.
+        data: Your own dataset to train on, in any form that `create` takes. The default is the run's dataset. A run
+            that was created from local files has none.
+        column: The column of a table in `data` that holds the text or the chat turns. The default is `"text"`.
         seed: The random seed for the order of the training data. By default, it follows from the run and the node's
             key, so that workers with the same dataset read different batches.
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
@@ -192,7 +195,8 @@ def join(
             The default is what the ticket says, or else `"public"`.
         name: The name that other volunteers see for this node.
         keep_bytes: The disk budget for updates. The default is 4 GB, and 16 GB for the node that created the run.
-        options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}`.
+        options: Any other option, under the name that `spikemesh config` shows, such as `{"hours": "22-7"}` or
+            `{"allow-private-addresses": True}`.
         on_event: A function that receives each event as it happens. It is called in the node's threads, so it must be
             quick and must not raise. An event is a `Notice`: `str(event)` is the log line, and `event.code` gives its
             kind. The same events are written to `events.jsonl` in the folder.
@@ -213,9 +217,9 @@ def join(
         ...     run.ticket[:10]
         'spikemesh3'
 
-        With that ticket, another volunteer joins and trains on the second half of their own data:
+        With that ticket, another volunteer joins and trains too:
 
-        >>> with spikemesh.join(ticket, "runs/theirs", data="books/", data_shard=(1, 2)) as run:  # doctest: +SKIP
+        >>> with spikemesh.join(ticket, "runs/theirs") as run:  # doctest: +SKIP
         ...     run.wait()
     """
     from spikemesh.lm.worker import prepare_training
@@ -223,9 +227,8 @@ def join(
     from spikemesh.utils.system import keep_freed_memory
 
     arguments = {
-        "data": data and encode_path(Path(data)),
+        "data": data and encode_dataset(data),
         "column": column,
-        "data-shard": "/".join(map(str, data_shard)) if isinstance(data_shard, tuple | list) else data_shard,
         "seed": seed,
         "train": train,
         "threads": threads,

@@ -112,6 +112,10 @@ class DataError(SpikemeshError):
     """A dataset cannot be read or is too small."""
 
 
+class DataUnavailable(DataError):
+    """A dataset is out of reach for now. That says nothing about its files, so it is worth trying again."""
+
+
 class CheckpointError(SpikemeshError):
     """Checkpoints are incompatible, a required checkpoint is missing, or the output path is already in use."""
 

@@ -101,6 +101,8 @@ class Code(StrEnum):
     # Events of training
     DATASET_LOADED = auto()
     DEVICE_CHOSEN = auto()
+    DATASET_NEEDS_PERMISSION = auto()
+    DATASET_HARD_TO_STREAM = auto()
     TRAINING_STARTED = auto()
     TOKENS_MEASURED = auto()
     TOKENIZER_UNSUITED = auto()
@@ -156,6 +158,8 @@ class Code(StrEnum):
     LOSS_NOT_FINITE = auto()
     UPDATE_NOT_MERGED = auto()
     NEURONS_SILENT = auto()
+    DATASET_UNREACHABLE = auto()
+    DATA_SKIPPED = auto()
     LOSS_RISEN = auto()
 
     # Conditions: problems that the admin should act on
@@ -175,6 +179,7 @@ class Code(StrEnum):
     PAUSED_NOT_MEMBER = auto()
     PAUSED_BUDGET_FULL = auto()
     PAUSED_FOR_VERDICT = auto()
+    PAUSED_FOR_DATA = auto()
 
     # Conditions: what else the node is doing
     NEVER_STARTED = auto()

@@ -12,9 +12,9 @@ from pathlib import Path
 import pyarrow as pa
 from pyarrow import ipc, parquet
 
-from spikemesh.lm.datasets.files import DatasetFiles, Retrier
-from spikemesh.lm.datasets.pieces import PieceCache
-from spikemesh.lm.datasets.sources import list_dataset
+from spikemesh.lm.data.files import DatasetFiles, Retrier
+from spikemesh.lm.data.pieces import PieceCache
+from spikemesh.lm.data.sources import list_dataset
 
 
 def make_rows(numbers: Iterable[int]) -> list[str]:

@@ -26,10 +26,17 @@ import numpy.typing as npt
 from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
 from spikemesh.errors import MissingPackage
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces, take_spaced_sequences
-from spikemesh.lm.data.corpus import DEFAULT_COLUMN
-from spikemesh.lm.dataset import STANDARD_LIBRARY, describe_tokens
+from spikemesh.lm.data.listing import DEFAULT_COLUMN
+from spikemesh.lm.dataset_setup import (
+    NewDataset,
+    choose_founder_options,
+    describe_corpus,
+    describe_tokens,
+    find_dataset_warnings,
+    make_run_dataset,
+)
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.inheritance import PretrainedModel, inherit_dataset, inherit_options
+from spikemesh.lm.inheritance import PretrainedModel, inherit_dataset, inherit_options, load_inherited_corpus
 from spikemesh.lm.loading import ARCHITECTURE, find_source_run
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import (
@@ -43,7 +50,6 @@ from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
 from spikemesh.notices import Notice
 from spikemesh.run.capacity import WEIGHT_BYTES, check_initial_weights_fit, check_new_run
-from spikemesh.run.config.node_config import make_dataset_options
 from spikemesh.run.create import (
     ADMIN_KEEP_GB,
     write_run_folder,
@@ -75,9 +81,9 @@ class RunRequest:
 
     name: str
     init_from: Path | None
-    data: Path | None
+    data: str | None
     column: str | None
-    eval_data: Path | None
+    eval_data: str | None
     preset: str | Path | None
     overrides: Mapping[str, object]
     seed: int
@@ -118,16 +124,14 @@ def create_requested_run(
     request: RunRequest,
     *,
     progress: Progress = SILENT,
-    on_dataset: Callable[[Corpus], None] = lambda _: None,
+    on_notice: Callable[[Notice], None] = lambda _: None,
     on_tokenizer: Callable[[TokenizerFit], None] = lambda _: None,
-    on_kept_tokenizer: Callable[[Notice], None] = lambda _: None,
 ) -> Inheritance | None:
     """Create a run from new weights, from a trained model or from an attached run. The quick checks come first.
 
     Args:
-        on_dataset: Receives the node's dataset once it is loaded, unless the node uses the default one.
+        on_notice: Receives what was found in the dataset, and how a trained model's tokenizer suits it.
         on_tokenizer: Receives the figures of the tokenizer, if the run starts from new weights.
-        on_kept_tokenizer: Receives a notice of how a trained model's tokenizer suits the node's dataset.
 
     Returns:
         What the run has inherited, if it continues from a trained spiking model.
@@ -140,7 +144,7 @@ def create_requested_run(
     if request.relay is not None:
         network["relay"] = request.relay
     if source is None:
-        fit = _create_from_scratch(folder, request, network, progress, on_dataset)
+        fit = _create_from_scratch(folder, request, network, progress, on_notice)
         on_tokenizer(fit)
         return None
     if is_attached_source(source):
@@ -149,16 +153,24 @@ def create_requested_run(
         continue_attached_run(folder, source, name=request.name, node_options=network, public=request.public)
         return None
     model = PretrainedModel.read(source, request.preset, request.overrides)
-    options, corpus = inherit_options(source, request.data, request.column, request.eval_data, progress)
+    options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
+    column = str(options.get("column", DEFAULT_COLUMN))
+    corpus = None
+    if request.data is not None:
+        corpus = Corpus.load(request.data, column=column, progress=progress)
+        options |= _examine_dataset(request.data, corpus, on_notice)
+    elif "data" in options:
+        corpus = load_inherited_corpus(source, str(options["data"]), column, progress)
+        on_notice(describe_corpus(corpus))
+    dataset = inherit_dataset(source) if request.data is None else None
     if corpus is not None:
-        on_dataset(corpus)
-        text = TokenizedText(corpus.train_text, model.weights.config.tokenizer)
-        on_kept_tokenizer(describe_tokens(text))
+        on_notice(describe_tokens(TokenizedText(corpus.train_text, model.weights.config.tokenizer)))
+        dataset = dataset or make_run_dataset(corpus)
     create_run_from_model(
         folder,
         model,
         name=request.name,
-        dataset=inherit_dataset(source) if corpus is None else "",
+        dataset=dataset,
         node_options=options | network,
         public=request.public,
         progress=progress,
@@ -166,23 +178,32 @@ def create_requested_run(
     return Inheritance(options, model.preset)
 
 
+def _examine_dataset(location: str, corpus: Corpus, on_notice: Callable[[Notice], None]) -> dict[str, object]:
+    """Report on the dataset that the user has named, and return the options with which the founder's node reads it."""
+    on_notice(describe_corpus(corpus))
+    options = choose_founder_options(location, corpus.listing)
+    for warning in find_dataset_warnings(corpus.listing, options):
+        on_notice(warning)
+    return options
+
+
 def _create_from_scratch(
     folder: RunFolder,
     request: RunRequest,
     network: Mapping[str, object],
     progress: Progress,
-    on_dataset: Callable[[Corpus], None],
+    on_notice: Callable[[Notice], None],
 ) -> TokenizerFit:
     preset = request.preset or DEFAULT_PRESET
     column = request.column or DEFAULT_COLUMN
     config = load_preset(preset, request.overrides).model
     _check_tokenizer_library(config)
     check_initial_weights_fit(folder.path, config.layout.num_parameters)
-    options = {**make_eval_options(request.eval_data, column), **make_dataset_options(request.data, column), **network}
+    options = {**make_eval_options(request.eval_data, column), **network}
     corpus = None
     if request.data is not None:
-        corpus = Corpus.load(request.data, column=column, progress=progress)
-        on_dataset(corpus)
+        corpus = Corpus.load(request.data, column=column, min_bytes=_count_sample_bytes(config), progress=progress)
+        options |= _examine_dataset(request.data, corpus, on_notice)
     return create_run(
         folder,
         data=corpus,
@@ -212,8 +233,8 @@ def create_run(
 
     Args:
         folder: The folder of the founder's node.
-        data: The dataset for the tokenizer and the calibration, or its path. None makes the source code of Python's
-            standard library the run's dataset, on which workers train unless they bring their own.
+        data: The path of the dataset, or a sample of it, for the tokenizer, the calibration and the validation set.
+            None is the source code of Python's standard library. Workers train on the dataset unless it is local.
         name: The run's human-readable name.
         preset: The name of a built-in preset, or the path of a TOML file.
         seed: The random seed of the initial weights.
@@ -236,14 +257,15 @@ def create_run(
     _check_capacity(folder, configs, node_options)
     seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
     require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
-    corpus = data if isinstance(data, Corpus) else Corpus.load(data)
+    corpus = data if isinstance(data, Corpus) else Corpus.load(data, min_bytes=_count_sample_bytes(config))
+    dataset = make_run_dataset(corpus, is_standard_library=data is None)
     config = add_tokenizer(config, corpus.train_text, progress)
     configs = configs._replace(model=config)
     text = TokenizedText(corpus.train_text, config.tokenizer)
     sample = take_spaced_sequences(text, num_sequences=CALIBRATION_SEQUENCES, seq_len=seq_len)
     store_weights = partial(store_initial_weights, config=config, sample=sample, seed=seed, progress=progress)
-    description = _describe_run(configs, dataset=STANDARD_LIBRARY if data is None else "")
-    write_run_folder(folder, name, description, store_weights, node_options, public=public)
+    description = _describe_run(configs, dataset)
+    write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(config.tokenizer), config.vocab_size, text.bytes_per_token)
 
 
@@ -251,8 +273,12 @@ def _lacks_tokenizer(config: ModelConfig) -> bool:
     return not config.merges and config.vocab_size > BYTE_VOCAB_SIZE
 
 
+def _count_sample_bytes(config: ModelConfig) -> int:
+    return config.vocab_size * SAMPLE_BYTES_PER_TOKEN if _lacks_tokenizer(config) else 0
+
+
 def _check_tokenizer_library(config: ModelConfig) -> None:
-    """Report a missing library before the dataset is scanned, which can take minutes."""
+    """Report a missing library before the dataset is sampled, which can take minutes."""
     if _lacks_tokenizer(config) and find_spec("tokenizers") is None:
         raise MissingPackage({"tokenizers": "tokenizer"}, "learning a tokenizer")
 
@@ -288,14 +314,14 @@ def create_run_from_model(
     model: PretrainedModel,
     *,
     name: str,
-    dataset: str = "",
+    dataset: NewDataset | None = None,
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
 ) -> None:
     """Create a run in `folder` that starts from the weights of `model`. `create_run` describes the other arguments.
 
-    `dataset` is `STANDARD_LIBRARY` if workers train on that by default, or "" if each must bring its own text.
+    Without a `dataset`, each worker must bring its own text, and the run has no validation set.
     """
     folder.require_new()
     weights = model.weights
@@ -307,7 +333,9 @@ def create_run_from_model(
         tensors = ((name, weights.get_floats(name)) for name in weights.tensors)
         return _write_weights_blob(store, weights.config, tensors, progress)
 
-    write_run_folder(folder, name, _describe_run(configs, dataset), store_weights, node_options, public=public)
+    dataset = dataset or NewDataset()
+    description = _describe_run(configs, dataset)
+    write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
 
 
 def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str, object]) -> None:
@@ -321,14 +349,14 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     )
 
 
-def _describe_run(preset: Preset, dataset: str) -> dict[str, Any]:
+def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
     return {
         "architecture": ARCHITECTURE,
         "model": preset.model.to_dict(),
         "train": preset.train.to_dict(),
         "outer": preset.outer.to_dict(),
         "tensors": preset.model.layout.tensor_specs(),
-        "dataset": dataset,
+        "dataset": dataset.description,
     }
 
 

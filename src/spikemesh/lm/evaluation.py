@@ -36,7 +36,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
         num_bytes: The number of bytes scored.
         num_tokens: The number of tokens into which the model's tokenizer has cut these bytes.
         num_words: The number of words, which are separated by ASCII whitespace.
-        num_documents: The number of files or table rows scored.
+        num_documents: The number of documents scored.
         skipped: The files in the dataset's folder that were not scored, with the reason for each.
     """
 
@@ -60,8 +60,9 @@ def evaluate(
     """Measure a model's loss on every byte of a dataset, without importing torch.
 
     Nothing is held out or deduplicated, so pass text that the model was not trained on. The model's state is carried
-    through each document (a file, or a row of a table) and reset between documents. A document's first token is
-    predicted from the end-of-text token, and its end is not scored. The text need not fit in memory.
+    through each document (a row of a table, or up to 1 MiB of a text file) and reset between documents.
+    A document's first token is predicted from the end-of-text token, and its end is not scored. The text need not fit
+    in memory.
 
     Args:
         source: A `Run`, a run's folder, or a model file.
@@ -89,7 +90,7 @@ def evaluate(
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
     weights = read_model(path, quantize or "float")
-    documents = DocumentStream.scan(data, column, progress)
+    documents = DocumentStream(data, column, progress)
     return evaluate_weights(weights, documents, quantize or "float", progress)
 
 
@@ -99,7 +100,7 @@ def evaluate_weights(
     """Measure the loss of a model that is already loaded. See `evaluate`."""
     runtime = Runtime(weights, weight_format=weight_format)
     progress.begin("scoring", documents.num_bytes)
-    score = score_documents(runtime, (document.text for document in documents), progress)
+    score = score_documents(runtime, documents, progress)
     nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf
     return Evaluation(
         bits_per_byte=nats_to_bits(score.total_nats / score.num_bytes),

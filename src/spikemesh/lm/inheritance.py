@@ -14,13 +14,15 @@ from pathlib import Path
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError, join_sentences
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.data.corpus import DEFAULT_COLUMN
+from spikemesh.lm.data.listing import DEFAULT_COLUMN
+from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.dataset_setup import NewDataset
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.train import TrainConfig
-from spikemesh.run.config.node_config import decode_path, make_dataset_options
+from spikemesh.run.config.node_config import decode_dataset
 from spikemesh.run.create import read_inherited_options
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.points import get_run_folder
@@ -83,40 +85,43 @@ class PretrainedModel:
 
 
 def inherit_options(
-    source: Path, data: Path | None, column: str | None, eval_data: Path | None, progress: Progress
-) -> tuple[dict[str, object], Corpus | None]:
-    """Return the options of a node that continues from `source`, and its dataset unless it uses the default one.
+    source: Path, column: str | None, eval_data: str | None, *, has_new_data: bool
+) -> dict[str, object]:
+    """Return the options of a node that continues from `source`.
 
     A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
-    arguments replace saved options. A new dataset does not inherit the old one's column and shard.
+    arguments replace saved options. A new dataset inherits neither the old one's column nor its permissions.
 
     Raises:
-        DataError: If the dataset cannot be used.
+        DataError: If `eval_data` cannot be used.
     """
     saved = read_inherited_options(source)
-    dropped = () if data is None else ("data", "column", "data-shard")
+    dropped = ("data", "column", "allow-private-addresses", "hub-token-for") if has_new_data else ()
     options = {name: value for name, value in saved.items() if name not in dropped}
     if column is not None:
         options["column"] = column
-    column = str(options.get("column", DEFAULT_COLUMN))
-    options |= {**make_eval_options(eval_data, column), **make_dataset_options(data, column)}
-    if "data" not in options:
-        return options, None
+    options |= make_eval_options(eval_data, str(options.get("column", DEFAULT_COLUMN)))
+    return options
+
+
+def load_inherited_corpus(source: Path, data: str, column: str, progress: Progress) -> Corpus:
+    """Sample the own dataset of the node in `source`. `data` is its saved option. Raise `DataError` if it is unusable."""
     try:
-        return options, Corpus.load(decode_path(str(options["data"])), column=column, progress=progress)
+        return Corpus.load(decode_dataset(data), column=column, progress=progress)
     except DataError as error:
-        if data is not None:
-            raise
         raise DataError(
             f"{error.problem}\nThat is the dataset of {source}.",
             hint=join_sentences(error.hint, "Restore it, or pass another (--data)."),
         ) from error
 
 
-def inherit_dataset(source: Path) -> str:
-    """Return the dataset that the run in `source` names for all workers. A model file names none."""
+def inherit_dataset(source: Path) -> NewDataset | None:
+    """Return the public dataset of the run in `source`, with its validation set. A model file has none."""
     folder = RunFolder(get_run_folder(source))
-    return folder.read_genesis().dataset if folder.has_genesis else ""
+    if not folder.has_genesis:
+        return None
+    genesis = folder.read_genesis()
+    return None if read_run_dataset(genesis).source is None else NewDataset(genesis.dataset)
 
 
 def _format_values(values: Mapping[str, object]) -> str:

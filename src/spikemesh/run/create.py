@@ -22,6 +22,7 @@ from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
+from spikemesh.utils.files import write_file_atomic
 
 MAX_GUEST_WORKERS = 4
 """In a public run, all guests (workers without an invite) together count as at most this many workers."""
@@ -50,6 +51,7 @@ def write_run_folder(
     node_options: Mapping[str, object],
     *,
     public: bool,
+    files: Mapping[str, bytes] = {},
 ) -> None:
     """Write the keys, the weights, the options and the genesis, and upload the run to the buckets in the options.
 
@@ -58,6 +60,7 @@ def write_run_folder(
     Args:
         description: The fields of the genesis that describe the model and its training.
         store_weights: Stores the initial weights and returns their hash.
+        files: The contents of further files for the folder, by name.
     """
     config = NodeConfig().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options})
     admin = Identity.generate()
@@ -81,6 +84,8 @@ def write_run_folder(
         if config.bucket:
             with ThreadPoolExecutor(1) as thread:  # In a notebook, this thread already has an event loop.
                 thread.submit(asyncio.run, _upload_to_buckets(store, genesis, config.bucket)).result()
+        for file_name, data in files.items():
+            write_file_atomic(folder.path / file_name, data, mode=0o600)
         folder.write_config(config)
         folder.write_genesis(genesis)
         undo.pop_all()

@@ -13,7 +13,10 @@ restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The step count and the unshared tensors of a model that is trained with `spikemesh.attach`.
 best_loss           The merged model's lowest loss on this worker's held-out data.
-dataset.json        Hashes that identify the dataset that the node last trained on (its *fingerprint*).
+dataset.json        Identifies the node's own dataset, if it has one (see `spikemesh.lm.worker_data`).
+position.json       How far the node has read its dataset.
+data-cache/         The text of the pieces of the dataset that the node is reading. It may be deleted between starts.
+validation.msgpack  The text of the run's validation set, if the run's dataset is private and this node has created it.
 peers.json          The last known addresses of other nodes, members first, and their proofs of membership.
 port                The port that the node last listened on.
 backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
@@ -68,18 +71,11 @@ GENESIS = "genesis.msgpack"
 NODE_ID = "identity.pub"
 INVITE = "invite.key"
 DATASET = "dataset.json"
+POSITION = "position.json"
+DATA_CACHE = "data-cache"
+VALIDATION = "validation.msgpack"
 PEERS = "peers.json"
 PORT = "port"
-
-
-class DatasetFingerprint(msgspec.Struct, frozen=True):
-    """A compact description of the dataset that a node last trained on. `spikemesh.lm.dataset` checks it."""
-
-    data: str
-    """The dataset's path, as in `NodeConfig.data`."""
-    num_bytes: int
-    prefix_hashes: Mapping[str, tuple[int, str]]
-    """Maps the name of each sampled document to (number of leading bytes that were hashed, their hash)."""
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):
@@ -259,15 +255,6 @@ class RunFolder:
 
     def write_pause(self, pause: Pause | None) -> None:
         write_pause(self.path, pause)
-
-    def read_fingerprint(self) -> DatasetFingerprint | None:
-        """Return the fingerprint of the last dataset, or None if it is missing or damaged."""
-        with contextlib.suppress(StoreError, msgspec.DecodeError, UnicodeDecodeError):
-            return msgspec.json.decode(read_with_backup(self.path / DATASET) or b"", type=DatasetFingerprint)
-        return None
-
-    def write_fingerprint(self, fingerprint: DatasetFingerprint) -> None:
-        write_with_backup(self.path / DATASET, msgspec.json.encode(fingerprint))
 
     def read_port(self) -> int:
         """Return the node's last port, or 0 if unknown. If the node listens on that port again, peers can reconnect."""

@@ -20,7 +20,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
-from spikemesh.run.config.node_config import NodeConfig, decode_path
+from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
@@ -85,7 +85,7 @@ def prepare_join(
     *,
     model: ModelFunctions,
 ) -> JoinPlan:
-    """Resolve the node's folder and options and load its dataset, without writing files or using the network.
+    """Resolve the node's folder and options and sample its own dataset, without writing files or contacting peers.
 
     Args:
         run: A ticket, or the folder of a run that was created or joined before.
@@ -135,7 +135,7 @@ def prepare_join(
         )
     eval_data = None
     if config.eval_data and "eval-data" in options:  # Check only a path that was given now, and not a saved one.
-        eval_data = decode_path(config.eval_data)
+        eval_data = decode_dataset(config.eval_data)
     check_dataset_exists(eval_data)
     training = prepare_training(run_folder, config) if config.train else None
     if eval_data is not None and model.check_eval_data is not None:

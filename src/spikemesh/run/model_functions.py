@@ -40,7 +40,7 @@ class ModelFunctions:
     architecture: str
     make_weight_rule: Callable[[Genesis], Callable[[int], int]]
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
-    check_eval_data: Callable[[Path, str], None] | None = None
+    check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
     sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample] | None = None
     load: Callable[[Path], Any] | None = None

@@ -26,7 +26,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import DataError, PeerUnreachable, StoreError, join_sentences
+from spikemesh.errors import DataError, DataUnavailable, PeerUnreachable, StoreError, join_sentences
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
@@ -360,6 +360,8 @@ def _make_validation(
         try:
             if trial is not None:
                 evaluate(trial[:])
+        except DataUnavailable:  # An outage must not end the node, which tries again when a guest needs it.
+            pass
         except DataError as error:
             problem = "this run is public, so this node needs text on which to validate guests' updates"
             hint = join_sentences(error.hint, "Pass such text (--eval-data).")

@@ -67,6 +67,16 @@ class _RoundStart(NamedTuple):
     time_s: float = 0.0
 
 
+class ReaderStatus(NamedTuple):
+    """The state of the code that reads the loop's dataset."""
+
+    wait_reason: Notice | None = None
+    """Why the loop has no text to train on, or None if it has."""
+    notices: tuple[Notice, ...] = ()
+    num_downloaded_bytes: int = 0
+    """The traffic of this session."""
+
+
 class Worker:
     """Serves one training loop.
 
@@ -76,6 +86,7 @@ class Worker:
         inner_steps: The number of steps per round, from which the remaining time is estimated.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
+        get_reader_status: Returns the current state of the dataset's reader.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
         check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
         loss_unit: How to show the losses that the loop reports.
@@ -92,6 +103,7 @@ class Worker:
         inner_steps: int,
         folder: Path,
         dataset: DatasetStatistics | None = None,
+        get_reader_status: Callable[[], ReaderStatus] = ReaderStatus,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
         check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
@@ -114,6 +126,7 @@ class Worker:
         self._check_metrics = check_metrics
         self._restart_hint = restart_hint
         self._dataset = dataset
+        self._get_reader_status = get_reader_status
 
     # --- In the node's event loop
 
@@ -152,9 +165,10 @@ class Worker:
         totals = self._totals
         losses = self.detector.losses
         remaining_steps = (rounds.num_rounds - rounds.num_completed) * self._inner_steps
+        pause_reason = rounds.pause_reason or self._get_reader_status().wait_reason
         return WorkerStatistics(
-            state="paused" if rounds.pause_reason else self._state,
-            pause_reason=rounds.pause_reason,
+            state="paused" if pause_reason else self._state,
+            pause_reason=pause_reason,
             round=rounds.num_completed,
             num_rounds=rounds.num_rounds if self._has_fixed_end else None,
             step=totals.num_steps,
@@ -186,6 +200,7 @@ class Worker:
                 hint=f"The last one was {unpublished.reason}. If this repeats, check your dataset and hardware.",
                 reason=unpublished.reason,
             )
+        yield from self._get_reader_status().notices
         yield from self._check_metrics(self._totals.metrics)
         rise = self.detector.describe_regression()
         if rise is not None:
@@ -201,6 +216,7 @@ class Worker:
             num_steps=totals.num_steps,
             num_tokens=totals.num_tokens,
             num_bytes=totals.num_bytes,
+            num_downloaded_bytes=self._get_reader_status().num_downloaded_bytes,
             losses=self.detector.losses,
         )
 

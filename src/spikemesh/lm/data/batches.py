@@ -1,10 +1,7 @@
-"""Sample batches of tokens from a text, for training and for evaluation.
+"""Encode a text on demand, and take sequences of its tokens.
 
-Nothing is encoded in advance. A sequence starts at a byte offset, and the text is encoded from there on. A batch
-depends only on `(seed, step)`, so a resumed run sees the same batches as an uninterrupted one.
-
-A *span* is a series of consecutive sequences. The model's recurrent neuron state is carried from one sequence of a span
-to the next, for truncated backpropagation through time (TBPTT).
+A sequence starts at a byte offset, and the text is encoded from there on. Workers take their training batches from
+`stream`, and the functions here serve calibration and evaluation.
 
 Shape letters: B is the number of sequences and L is the sequence length. Sequences for next-token prediction have L + 1
 tokens, so that they include the last target.
@@ -12,30 +9,19 @@ tokens, so that they include the last target.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data.documents import ConcatenatedText, Text, find_spaced_slices
-from spikemesh.lm.tokenizer.bpe import END_OF_TEXT, Tokenizer, Tokens
+from spikemesh.lm.data.documents import Text, find_spaced_slices, to_documents
+from spikemesh.lm.tokenizer.bpe import BLOCK_BYTES, END_OF_TEXT, Tokenizer, Tokens
 
 NUM_PROBES = 64
 PROBE_BYTES = 2048
 """The bytes per token of a text are measured on this many evenly spaced pieces of this size."""
-
-GOLDEN_RATIO = (1 + 5**0.5) / 2
-
-INTERLEAVE_STEPS = 8
-"""The number of training steps from one sequence of a span to the next sequence of that span.
-
-The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
-row and overfit to it (see docs/findings.md).
-"""
 
 
 class TokenizedText:
@@ -44,12 +30,13 @@ class TokenizedText:
     The first document follows the last one again, so a sequence may start anywhere and have any length.
 
     Attributes:
+        text: The documents.
         tokenizer: Encodes the text.
         num_bytes: The size of the text.
     """
 
     def __init__(self, text: Text, tokenizer: Tokenizer) -> None:
-        self._text = text if isinstance(text, ConcatenatedText) else ConcatenatedText([text.tobytes()])
+        self.text = to_documents(text)
         self.tokenizer = tokenizer
         self.num_bytes = len(text)
 
@@ -69,7 +56,7 @@ class TokenizedText:
             raise DataError("there is no text to train or evaluate on.", hint="Use a larger dataset.")
         pieces = []
         for part in find_spaced_slices(self.num_bytes, num_pieces, piece_bytes):
-            first, *others = (self.tokenizer.encode(bytes(document)) for document in self._text[part].documents)
+            first, *others = (self.tokenizer.encode(bytes(document)) for document in self.text[part].documents)
             pieces.append(np.concatenate([first, *(np.append(END_OF_TEXT, tokens) for tokens in others)]))
         return pieces
 
@@ -81,25 +68,40 @@ class TokenizedText:
         """Return the first `num_tokens` tokens from each byte offset in `starts` [B], as [B, num_tokens]."""
         return np.stack([self._read_sequence(start, num_tokens) for start in starts])
 
+    def find_offsets(self, first_token: int, stride: int) -> npt.NDArray[np.int64]:
+        """Encode the whole text, and return the byte offsets of the tokens `first_token + i * stride`."""
+        found = [np.empty(0, np.int64)]
+        offset = 0
+        next_token = first_token  # Counted from the start of the current block.
+        for tokens in self._iter_tokens(0, BLOCK_BYTES):
+            sizes = self.tokenizer.token_sizes[tokens]
+            ends = offset + np.cumsum(sizes, dtype=np.int64)
+            if next_token < len(tokens):
+                found.append(ends[next_token::stride] - sizes[next_token::stride])
+                next_token += stride * len(found[-1])
+            next_token -= len(tokens)
+            offset = int(ends[-1]) if len(tokens) else offset
+        return np.concatenate(found)
+
     def _read_sequence(self, start: int, num_tokens: int) -> Tokens:
+        block_bytes = max(1024, self.estimate_bytes(num_tokens) // 2)
         pieces = []
         num_missing = num_tokens
-        for tokens in self._iter_tokens(start, block_bytes=max(1024, self.estimate_bytes(num_tokens) // 2)):
-            pieces.append(tokens[:num_missing])
-            num_missing -= len(pieces[-1])
-            if num_missing == 0:
-                break
-        return np.concatenate(pieces)
+        while True:
+            for tokens in self._iter_tokens(start, block_bytes):
+                pieces.append(tokens[:num_missing])
+                num_missing -= len(pieces[-1])
+                if num_missing == 0:
+                    return np.concatenate(pieces)
+            start = 0
 
     def _iter_tokens(self, start: int, block_bytes: int) -> Iterator[Tokens]:
-        """Yield the tokens from the byte offset `start` on, in pieces and without end."""
-        while True:
-            for document, offset in self._text.iter_documents(start):
-                if offset == 0:
-                    yield np.array([END_OF_TEXT], np.int64)
-                rest = memoryview(document)[offset:] if isinstance(document, bytes) else document[offset:]
-                yield from self.tokenizer.iter_encode(rest, block_bytes)
-            start = 0
+        """Yield the tokens from the byte offset `start` to the end of the text, in pieces."""
+        for document, offset in self.text.iter_documents(start):
+            if offset == 0:
+                yield np.array([END_OF_TEXT], np.int64)
+            rest = memoryview(document)[offset:] if isinstance(document, bytes) else document[offset:]
+            yield from self.tokenizer.iter_encode(rest, block_bytes)
 
 
 def sample_batch(text: TokenizedText, *, seed: int, step: int, batch_size: int, seq_len: int) -> Tokens:
@@ -107,65 +109,6 @@ def sample_batch(text: TokenizedText, *, seed: int, step: int, batch_size: int, 
     rng = np.random.default_rng([seed, step])
     starts = rng.integers(max(1, text.num_bytes), size=batch_size)
     return text.read(starts.tolist(), seq_len + 1)
-
-
-class TBPTTBatch(NamedTuple):
-    """A batch with one sequence from each of B spans."""
-
-    tokens: Tokens
-    """The sequences [B, L + 1]."""
-    resets: npt.NDArray[np.bool_]
-    """A mask [B] of the rows that start a span. Their neuron state is reset first."""
-
-
-def sample_tbptt_batch(
-    text: TokenizedText, *, seed: int, step: int, batch_size: int, seq_len: int, span_sequences: int
-) -> TBPTTBatch:
-    """Sample a batch in which each row continues where it ended `INTERLEAVE_STEPS` steps earlier.
-
-    After `span_sequences` sequences, a row starts a new span. The rows are staggered, so they start new spans at
-    different steps. Spans are shortened if `text` is too short for them. They are drawn without replacement, so each
-    epoch reads nearly all of `text` once.
-    """
-    span_sequences = min(span_sequences, text.num_bytes // text.estimate_bytes(seq_len))
-    span_bytes = text.estimate_bytes(span_sequences * seq_len)
-    # Steps take turns between `INTERLEAVE_STEPS` groups of B spans. A row has read `row_steps` sequences in its group,
-    # counting a head start that staggers the rows. `number` gives each (span index, group, row) a span of its own.
-    group_step, group = divmod(step, INTERLEAVE_STEPS)
-    sequences = []
-    resets = []
-    for row in range(batch_size):
-        row_steps = group_step + row * span_sequences // batch_size
-        span_index, position = divmod(row_steps, span_sequences)
-        number = (span_index * INTERLEAVE_STEPS + group) * batch_size + row
-        start = find_span(text.num_bytes, span_bytes, [seed], number)
-        # Only encoding the span from its start says where this sequence begins. That is cheap next to a training step.
-        (span,) = text.read([start], (position + 1) * seq_len + 1)
-        sequences.append(span[position * seq_len :])
-        resets.append(position == 0)
-    return TBPTTBatch(np.stack(sequences), np.array(resets))
-
-
-def count_spans(num_bytes: int, span_bytes: int) -> int:
-    """Return the number of spans in one epoch of a text. The bytes that are left over let their boundaries move."""
-    return max(1, num_bytes // span_bytes - 1)
-
-
-def find_span(num_bytes: int, span_bytes: int, seeds: Sequence[int], number: int) -> int:
-    """Return the offset of the `number`-th span that is drawn from a text.
-
-    Each epoch cuts the text into spans at new boundaries, and visits them with a stride that is coprime to their count.
-    Unlike a shuffled list, this needs no memory for a large text.
-    """
-    num_spans = count_spans(num_bytes, span_bytes)
-    epoch, index = divmod(number, num_spans)
-    rng = np.random.default_rng([*seeds, epoch])
-    shift = int(rng.integers(num_bytes - num_spans * span_bytes + 1))
-    first = int(rng.integers(num_spans))
-    stride = int(num_spans / GOLDEN_RATIO)  # This spreads any run of consecutive spans evenly over the text.
-    while math.gcd(stride, num_spans) != 1:
-        stride += 1
-    return shift + (first + index * stride) % num_spans * span_bytes
 
 
 def take_spaced_sequences(text: TokenizedText, *, num_sequences: int, seq_len: int) -> Tokens:

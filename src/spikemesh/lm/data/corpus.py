@@ -1,214 +1,171 @@
-"""Split a dataset into training and held-out text, and assign data shards.
-
-A dataset consists of *documents*, which are files or rows of a table. A *data shard* is one of several disjoint parts
-of the training text, for workers that have the same dataset.
-
-A dataset's own validation split is held out if it has one. Otherwise the split depends only on document names and
-sizes, so all workers hold out the same text without communicating.
-"""
+"""Read a dataset without a cache: a sample of it into memory, or all of it for scoring."""
 
 from __future__ import annotations
 
-import hashlib
-import heapq
-import os
-import sysconfig
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-from spikemesh.errors import DataError
-from spikemesh.lm.data.discovery import Document, find_documents
-from spikemesh.lm.data.documents import Text, concatenate
+from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.listing import DEFAULT_COLUMN, FilePart, Listing
+from spikemesh.lm.data.reader import Document, PieceReader
+from spikemesh.lm.data.sources import list_dataset
 from spikemesh.utils.progress import SILENT, Progress
 
-HELD_OUT_PERCENT = 5
-MAX_HELD_OUT_PERCENT = 10
+SAMPLE_PIECES = 8
+MAX_OPTIONAL_READ_BYTES = 128 << 20
+"""A sample has this many pieces for variety, unless that takes more than this download."""
 
-MAX_SHARD_IMBALANCE = 4
-"""The largest allowed ratio of the mean shard size to the smallest shard size.
+VALIDATION_PIECES = 2
 
-If shards of whole documents would exceed this ratio, the text is cut into equal pieces instead.
-"""
+MAX_SAMPLED_PIECE_BYTES = 64 << 20
+MAX_SAMPLED_PIECE_DOCUMENTS = 250_000
+"""Only the start of a larger piece goes into a sample."""
 
-MAX_UNSPLIT_BYTES = 64 << 10
-"""A document up to this size is held out entirely or not at all. A larger document has its last 5% held out."""
-
-DEFAULT_COLUMN = "text"
-"""The default name of the text column in tables."""
-
-_STDLIB_EXCLUDES = frozenset({"test", "tests", "idle_test", "site-packages", "dist-packages", "__pycache__"})
-
-_Split = tuple[tuple[Document, ...], tuple[Document, ...]]
+GOLDEN_RATIO = (1 + 5**0.5) / 2
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, kw_only=True)
 class Corpus:
-    """A dataset, split into `train` and `held_out` documents that are each sorted by name."""
+    """A sample of a dataset, in memory. It has all of a small dataset.
 
-    train: tuple[Document, ...]
-    held_out: tuple[Document, ...]
-    skipped: Mapping[str, str] = field(default_factory=dict)
-    """The files and rows that were not used, with the reason for each."""
-    has_validation_split: bool = False
-    """Whether `held_out` is the dataset's own validation split."""
+    Attributes:
+        listing: The files of the whole dataset.
+        train_text: Some of the text that workers train on.
+        held_out: Documents that are held out, entirely or at their end.
+        num_dataset_bytes: The estimated size of the text in all training files.
+        skipped: The reason for each file that is known to be skipped.
+    """
 
-    @classmethod
-    def standard_library(cls) -> Corpus:
-        """Load the source code of the running Python's standard library, without tests and installed packages.
-
-        Each file is held out entirely or not at all, whereas `from_documents` would hold out the end of a large file.
-        The project's recorded benchmarks held out whole files, and doing so here keeps new losses comparable with them.
-        """
-        documents = sorted(_iter_stdlib_documents(Path(sysconfig.get_path("stdlib"))), key=lambda d: d.name)
-        train = tuple(d for d in documents if not _is_held_out(d.name))
-        return cls(train, tuple(d for d in documents if _is_held_out(d.name)))
+    listing: Listing
+    train_text: ConcatenatedText
+    held_out: list[Document]
+    num_dataset_bytes: int
+    skipped: Mapping[str, str]
 
     @classmethod
     def load(
-        cls, path: str | os.PathLike[str] | None = None, *, column: str = DEFAULT_COLUMN, progress: Progress = SILENT
+        cls,
+        location: str | Path | None = None,
+        *,
+        column: str = DEFAULT_COLUMN,
+        min_bytes: int = 0,
+        progress: Progress = SILENT,
     ) -> Corpus:
-        """Load and split a dataset.
-
-        Args:
-            path: A file, a folder or `hf:NAME` (see `discovery` for the formats). None loads the standard library.
-            column: The name of the text column in tables.
-            progress: Receives the progress of scanning files.
-
-        Raises:
-            DataError: If there is no usable text at `path`.
-        """
-        if path is None:
-            return cls.standard_library()
-        scan = find_documents(path, column, progress)
-        train = _sort_non_empty(scan.documents)
-        validation = _sort_non_empty(scan.validation)
-        if train and validation:
-            return cls(train, validation, scan.skipped, has_validation_split=True)
-        return cls.from_documents(scan.documents, scan.skipped)
+        """List and sample a dataset that the user has named. `list_dataset` and `sample` describe the arguments."""
+        progress.begin("listing the dataset", 0)
+        listing, skipped = list_dataset(location, column)
+        files = DatasetFiles(listing, Retrier.for_waiting_user(), Permissions.for_own(listing))
+        return cls.sample(files, min_bytes=min_bytes, skipped=skipped, progress=progress)
 
     @classmethod
-    def from_documents(cls, documents: Iterable[Document], skipped: Mapping[str, str] | None = None) -> Corpus:
-        """Split `documents` so that about 5% of the bytes, and at most 10%, are held out.
+    def sample(
+        cls,
+        files: DatasetFiles,
+        *,
+        min_bytes: int = 0,
+        first_piece: int = 0,
+        skipped: Mapping[str, str] = {},
+        progress: Progress = SILENT,
+    ) -> Corpus:
+        """Read pieces that are spread evenly over a dataset, and some of its validation split if it has one.
+
+        Args:
+            min_bytes: The least training text to read, if the dataset has that much.
+            first_piece: Any number, which selects the pieces.
+            skipped: The files that were left out of the listing, with the reason for each.
 
         Raises:
-            DataError: If the documents are empty or too short to split.
+            DataError: If the dataset has no text, or if most of it is unusable.
         """
-        non_empty = _sort_non_empty(documents)
-        skipped = skipped or {}
-        if not non_empty:
-            reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
-            raise DataError(f"the dataset has no non-empty document, so check its path{reasons}")
-        return cls(*_split(non_empty), skipped)
-
-    def get_shard(self, index: int, num_shards: int) -> Text:
-        """Return the training text of data shard `index`, counted from 0.
-
-        Shards consist of whole documents and are balanced by size. If the documents are too few or too uneven in size
-        for that, the concatenated text is cut into equal pieces instead.
-        """
-        if not 0 <= index < num_shards:
-            raise ValueError(f"the data shard index must be in 0..{num_shards - 1}, got {index}")
-        if len(self.train) >= num_shards:
-            shards = _assign_shards(self.train, num_shards)
-            sizes = [sum(len(d.text) for d in shard) for shard in shards]
-            if min(sizes) * num_shards * MAX_SHARD_IMBALANCE >= sum(sizes):
-                return _concatenate(shards[index])
-        text = self.train_text
-        start = len(text) * index // num_shards
-        stop = len(text) * (index + 1) // num_shards
-        return text[start:stop]
+        progress.begin("sampling the dataset", 0)
+        reader = PieceReader(files)
+        sample = _read_sample(reader, min_bytes, SAMPLE_PIECES, first_piece)
+        train = [part for document in sample.documents for part in reader.get_training_text(document)]
+        train_text = ConcatenatedText(train)
+        reasons = reader.skipped.describe()
+        held_out = sample.documents
+        if files.listing.validation:
+            validation_reader = PieceReader(files, is_validation=True)
+            held_out = _read_sample(validation_reader, 0, VALIDATION_PIECES, first_piece).documents
+            reasons |= validation_reader.skipped.describe()
+        return cls(
+            listing=files.listing,
+            train_text=train_text,
+            held_out=[document for document in held_out if document.held_out_start < len(document.text)],
+            num_dataset_bytes=sample.num_dataset_bytes,
+            skipped={**reasons, **skipped},
+        )
 
     @property
-    def train_text(self) -> Text:
-        """All training documents, concatenated."""
-        return _concatenate(self.train)
+    def held_out_text(self) -> ConcatenatedText:
+        return ConcatenatedText([document.held_out for document in self.held_out])
+
+
+class _Sample(NamedTuple):
+    """Some documents of a dataset, and the estimated size of all of its text."""
+
+    documents: list[Document]
+    num_dataset_bytes: int
+
+
+def _read_sample(reader: PieceReader, min_bytes: int, num_pieces: int, first_piece: int) -> _Sample:
+    num_all_pieces = len(reader.table)
+    if num_all_pieces <= num_pieces:  # All pieces are read, so the result should not depend on `first_piece`.
+        first_piece = 0
+    # A stride that is coprime to the number of pieces visits each of them, and this one spreads the visits evenly.
+    stride = round(num_all_pieces / GOLDEN_RATIO)
+    while math.gcd(stride, num_all_pieces) != 1:
+        stride += 1
+
+    documents = list[Document]()
+    num_kept_bytes = 0
+    piece_sizes = list[int]()
+    while len(piece_sizes) < num_all_pieces:
+        index = (first_piece + len(piece_sizes) * stride) % num_all_pieces
+        piece_bytes = 0
+        for number, document in enumerate(reader.iter_documents(index)):
+            if piece_bytes < MAX_SAMPLED_PIECE_BYTES and number < MAX_SAMPLED_PIECE_DOCUMENTS:
+                documents.append(document)
+                num_kept_bytes += len(document.text)
+            piece_bytes += len(document.text)
+        piece_sizes.append(piece_bytes)
+        reader.check_mostly_usable()
+        num_with_text = len(piece_sizes) - piece_sizes.count(0)
+        has_variety = num_with_text >= num_pieces or reader.files.num_read_bytes > MAX_OPTIONAL_READ_BYTES
+        if has_variety and num_kept_bytes > min_bytes:
+            break
+    if not documents:
+        raise reader.explain_emptiness()
+    return _Sample(documents, sum(piece_sizes) * num_all_pieces // len(piece_sizes))
+
+
+class DocumentStream:
+    """All documents of a dataset, or of its test split if it has one. Iterating reads them, without keeping them.
+
+    Attributes:
+        num_bytes: The size of the text, which is an estimate for a large dataset.
+
+    Raises:
+        DataError: If the dataset has no text, or if most of it is unusable.
+    """
+
+    def __init__(self, location: str | Path, column: str = DEFAULT_COLUMN, progress: Progress = SILENT) -> None:
+        progress.begin("scanning the dataset", 0)
+        listing, self._unlisted = list_dataset(location, column, for_scoring=True)
+        self._files = DatasetFiles(listing, Retrier.for_waiting_user(), Permissions.for_own(listing))
+        self._reader = PieceReader(self._files)
+        self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES, 0).num_dataset_bytes
+
+    def __iter__(self) -> Iterator[bytes]:
+        self._reader = PieceReader(self._files)
+        for file in self._files.listing.train:
+            yield from filter(None, self._reader.iter_texts(FilePart(file, range(file.num_bytes))))
 
     @property
-    def held_out_text(self) -> Text:
-        """All held-out documents, concatenated."""
-        return _concatenate(self.held_out)
-
-
-def _sort_non_empty(documents: Iterable[Document]) -> tuple[Document, ...]:
-    return tuple(sorted((d for d in documents if len(d.text)), key=lambda d: d.name))
-
-
-def _hash_name(name: str) -> int:
-    return int.from_bytes(hashlib.sha256(os.fsencode(name)).digest()[:8], "big")
-
-
-def _is_held_out(name: str) -> bool:
-    return _hash_name(name) % 100 < HELD_OUT_PERCENT
-
-
-def _split(documents: Sequence[Document]) -> _Split:
-    """Return the training documents and the held-out documents.
-
-    The end of each large document is held out. Small documents are held out whole, selected by a hash of their name, as
-    long as the held-out text stays within 10% of all bytes. If there is no large document and the hashes select none,
-    the document with the lowest hash is chosen. If the 10% limit leaves nothing held out, the end of every document
-    is held out instead.
-
-    Unless the limit or these fallbacks apply, adding a document does not change how the other documents are split.
-    """
-    num_bytes = sum(len(d.text) for d in documents)
-    split_names = {d.name for d in documents if len(d.text) > MAX_UNSPLIT_BYTES}
-    small = sorted((d for d in documents if d.name not in split_names), key=lambda d: _hash_name(d.name))
-    candidates = [d for d in small if _is_held_out(d.name)]
-    if not candidates and not split_names:  # Nothing would be held out, so take the document with the lowest hash.
-        candidates = small[:1]
-    whole_names = set[str]()
-    budget = num_bytes * MAX_HELD_OUT_PERCENT // 100
-    budget -= sum(len(d.text) - _get_split_offset(d) for d in documents if d.name in split_names)
-    for document in candidates:
-        if len(document.text) <= budget:
-            whole_names.add(document.name)
-            budget -= len(document.text)
-    if not split_names and not whole_names:
-        split_names = {d.name for d in documents}
-    train = []
-    held_out = []
-    for document in documents:
-        if document.name in split_names:
-            offset = _get_split_offset(document)
-            train.append(Document(document.name, document.text[:offset]))
-            held_out.append(Document(document.name, document.text[offset:]))
-        elif document.name in whole_names:
-            held_out.append(document)
-        else:
-            train.append(document)
-    if not any(len(d.text) for d in train):
-        raise DataError(f"{documents[0].name} is too short to train on ({num_bytes} bytes). Use a longer text.")
-    return tuple(train), tuple(held_out)
-
-
-def _get_split_offset(document: Document) -> int:
-    """Return the offset at which the held-out end of a large document starts."""
-    return len(document.text) * (100 - HELD_OUT_PERCENT) // 100
-
-
-def _assign_shards(documents: Iterable[Document], num_shards: int) -> list[list[Document]]:
-    """Assign each document, largest first, to the shard that is currently smallest.
-
-    Documents of equal size are taken in name order, so that all workers compute the same shards.
-    """
-    shards: list[list[Document]] = [[] for _ in range(num_shards)]
-    sizes = [(0, index) for index in range(num_shards)]
-    for document in sorted(documents, key=lambda d: (-len(d.text), d.name)):
-        size, smallest = sizes[0]
-        shards[smallest].append(document)
-        heapq.heapreplace(sizes, (size + len(document.text), smallest))
-    return [sorted(shard, key=lambda d: d.name) for shard in shards]
-
-
-def _concatenate(documents: Iterable[Document]) -> Text:
-    return concatenate([d.text for d in documents])
-
-
-def _iter_stdlib_documents(root: Path) -> Iterator[Document]:
-    for folder, folders, files in os.walk(root):
-        folders[:] = sorted(name for name in folders if name not in _STDLIB_EXCLUDES and not name.startswith("."))
-        for path in (Path(folder, file) for file in sorted(files)):
-            if path.suffix.lower() == ".py" and not path.is_symlink() and (text := path.read_bytes()):
-                yield Document(path.relative_to(root).as_posix(), text)
+    def skipped(self) -> dict[str, str]:
+        """The reason for each file that was not read. It is complete once the documents have been iterated."""
+        return self._reader.skipped.describe() | self._unlisted

@@ -1,35 +1,26 @@
-"""Lazy views of text on disk, which keep memory use independent of the dataset's size.
-
-Bytes are read only when a batch needs them. Files are not memory-mapped, because a user may shorten a file during
-training. Reading past the new end of a mapped file would kill the process with SIGBUS.
-"""
+"""Lazy views of text in memory or in a cache file, which keep memory use independent of the dataset's size."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import DataError
+from spikemesh.errors import StoreError
+from spikemesh.utils.files.os_errors import os_errors
 
 Bytes = npt.NDArray[np.uint8]
-
-MAX_IN_MEMORY_BYTES = 64 << 20
-"""Text up to this size is read once and kept in memory."""
-
-BLOCK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class FileSlice:
-    """A byte range of a file, which `bytes()` reads on demand. `file` is a path or an open temporary file."""
+    """A byte range of a file, which `bytes()` reads on demand."""
 
-    file: Path | IO[bytes]
+    file: Path
     start: int
     num_bytes: int
 
@@ -41,39 +32,13 @@ class FileSlice:
         return FileSlice(self.file, self.start + start, max(0, stop - start))
 
     def __bytes__(self) -> bytes:
-        """Read the range, or raise `DataError` if the file was removed or truncated."""
-        try:
-            if isinstance(self.file, Path):
-                with self.file.open("rb") as file:
-                    data = self._read(file)
-            else:
-                data = self._read(self.file)
-        except OSError as error:
-            raise DataError(f"cannot read {self.file}: {error.strerror}. Restore the file and restart.") from error
+        """Read the range, or raise `StoreError` if the file was removed or truncated."""
+        with os_errors("reading", self.file), self.file.open("rb") as file:
+            file.seek(self.start)
+            data = file.read(self.num_bytes)
         if len(data) < self.num_bytes:
-            raise DataError(f"{self.file} was truncated after the dataset was scanned. Restart to scan it again.")
+            raise StoreError(f"{self.file} was truncated while it was in use.", hint="Start the node again.")
         return data
-
-    def iter_lines(self) -> Iterator[bytes]:
-        """Yield the lines, including their line endings."""
-        rest = b""
-        for start in range(0, self.num_bytes, BLOCK_BYTES):
-            *lines, rest = (rest + bytes(self[start : start + BLOCK_BYTES])).splitlines(keepends=True)
-            yield from lines
-            if len(rest) > MAX_IN_MEMORY_BYTES:
-                raise DataError(f"a line is longer than {MAX_IN_MEMORY_BYTES >> 20} MiB")
-        yield rest
-
-    def _read(self, file: IO[bytes]) -> bytes:
-        """Read the range with `pread`, which has no shared file position that concurrent readers could disturb."""
-        parts = []
-        remaining = self.num_bytes
-        offset = self.start
-        while remaining and (part := os.pread(file.fileno(), remaining, offset)):
-            parts.append(part)
-            remaining -= len(part)
-            offset += len(part)
-        return b"".join(parts)
 
 
 Source: TypeAlias = bytes | FileSlice
@@ -107,10 +72,10 @@ class ConcatenatedText:
 
     @classmethod
     def from_file(cls, path: Path, offsets: npt.NDArray[np.int64]) -> ConcatenatedText:
-        """Return the documents between consecutive `offsets` of a file. The offsets must be strictly ascending."""
+        """Return the documents between consecutive `offsets` of a file. The offsets must ascend strictly from 0."""
         text = cls([])
         text.documents = _FileDocuments(path, offsets)
-        text._boundaries = offsets - offsets[0] if offsets[0] else offsets
+        text._boundaries = offsets
         return text
 
     def iter_documents(self, start: int) -> Iterator[tuple[Source, int]]:
@@ -143,10 +108,8 @@ Text: TypeAlias = Bytes | ConcatenatedText
 """Training text. A plain array counts as a single document."""
 
 
-def concatenate(sources: Sequence[Source]) -> ConcatenatedText:
-    """Concatenate documents, and load them into memory if they total at most `MAX_IN_MEMORY_BYTES`."""
-    text = ConcatenatedText(sources)
-    return ConcatenatedText([bytes(source) for source in sources]) if len(text) <= MAX_IN_MEMORY_BYTES else text
+def to_documents(text: Text) -> ConcatenatedText:
+    return text if isinstance(text, ConcatenatedText) else ConcatenatedText([text.tobytes()])
 
 
 def take_spaced_pieces(text: Text, *, num_pieces: int, piece_bytes: int) -> list[bytes]:
@@ -156,8 +119,7 @@ def take_spaced_pieces(text: Text, *, num_pieces: int, piece_bytes: int) -> list
     """
     pieces: list[bytes] = []
     for part in find_spaced_slices(len(text), num_pieces, piece_bytes):
-        piece = text[part]
-        pieces += map(bytes, piece.documents) if isinstance(piece, ConcatenatedText) else [piece.tobytes()]
+        pieces += map(bytes, to_documents(text[part]).documents)
     return pieces
 
 

@@ -1,4 +1,4 @@
-"""Check that a file holds text, and convert it to UTF-8 if a byte order mark (BOM) names its encoding.
+"""Check that a file holds text in UTF-8. `formats` converts it first if a byte order mark names its encoding.
 
 Other encodings are refused, because a wrong guess would silently train the model on garbled text.
 """
@@ -6,11 +6,8 @@ Other encodings are refused, because a wrong guess would silently train the mode
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Iterator
-from itertools import chain
 
 from spikemesh.errors import DataError
-from spikemesh.utils.files.text import find_bom_encoding
 
 SAMPLE_BYTES = 16 << 10
 MAX_CONTROL_FRACTION = 0.02
@@ -28,21 +25,6 @@ REASON_BINARY = "binary data, not text; convert or extract it first"
 
 class NotText(DataError):
     """A file is not meant as training text, unlike one that has the wrong encoding or column."""
-
-
-def iter_utf8_blocks(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield a file's blocks in UTF-8. Check the first block, so that a large binary file is rejected early."""
-    first = next(blocks, b"")
-    text: Iterable[bytes] = chain([first], blocks)
-    if encoding := find_bom_encoding(first):
-        text = (part.encode() for part in codecs.iterdecode(text, encoding))
-    try:
-        for index, block in enumerate(text):
-            if not index:
-                check_text(block[:SAMPLE_BYTES])
-            yield block
-    except UnicodeDecodeError as error:
-        raise NotText(f"starts with a byte order mark, but is not valid {error.encoding}") from error
 
 
 def check_text(sample: bytes) -> None:

@@ -15,6 +15,7 @@ from spikemesh.lm.data.tables import TABLE_SUFFIXES
 TRAIN = "train"
 VALIDATION = "validation"
 TEST = "test"
+SPLITS = (TRAIN, VALIDATION, TEST)
 SPLITS_BY_WORD = {
     **dict.fromkeys(("train", "training"), TRAIN),
     **dict.fromkeys(("validation", "valid", "val", "dev"), VALIDATION),

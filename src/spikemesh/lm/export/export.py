@@ -103,9 +103,11 @@ def export_hf(
     weights = weights.quantize("float")
     measurement = None
     if data is not None:
-        evaluation = evaluate_weights(weights, DocumentStream.scan(data, column, progress), progress=progress)
+        evaluation = evaluate_weights(weights, DocumentStream(data, column, progress), progress=progress)
         # The card is for publishing, so it does not show local folders.
-        measurement = Measurement(str(data) if is_hub_dataset(data) else Path(data).resolve().name, evaluation)
+        measurement = Measurement(
+            str(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name, evaluation
+        )
     progress.begin(f"writing {out.name}", 0)
     tensors = _convert_tensors(weights)
     files: dict[str, Data] = {

@@ -66,9 +66,9 @@ class Tokenizer:
         """The `merges` of the C runtime's `sm_tokenizer`."""
         self.merge_order = np.argsort(self.packed_merges).astype(np.uint32)
         """The `order` of the C runtime's `sm_tokenizer`."""
-        # A model may have more rows than its tokenizer has tokens. Those IDs have no bytes.
-        self._sizes = np.zeros(MAX_VOCAB_SIZE, np.uint8)
-        self._sizes[: len(self)] = [len(token) for token in self.token_bytes]
+        self.token_sizes = np.zeros(MAX_VOCAB_SIZE, np.uint8)
+        """The bytes of each token. A model may have more rows than its tokenizer has tokens, and those IDs have none."""
+        self.token_sizes[: len(self)] = [len(token) for token in self.token_bytes]
 
     def __len__(self) -> int:
         """Return the number of tokens, including the end-of-text token."""
@@ -117,7 +117,7 @@ class Tokenizer:
 
     def count_bytes(self, tokens: npt.NDArray[Any]) -> int:
         """Return the number of bytes in an array of tokens of any shape."""
-        return int(self._sizes[tokens].sum(dtype=np.int64))
+        return int(self.token_sizes[tokens].sum(dtype=np.int64))
 
 
 def _spell_tokens(merges: Sequence[tuple[int, int]]) -> tuple[bytes, ...]:

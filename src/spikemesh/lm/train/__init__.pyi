@@ -3,7 +3,7 @@ from .config import TrainConfig
 from .device import DevicePlan, plan_training
 from .evaluation import EVAL_BYTES, evaluate_loss, held_out_loss
 from .ngram_baseline import bigram_loss
-from .tbptt import TBPTTRunner
+from .tbptt import TBPTTRunner, stream_batches
 from .trainer import Trainer
 
 __all__ = [
@@ -17,4 +17,5 @@ __all__ = [
     "evaluate_loss",
     "held_out_loss",
     "plan_training",
+    "stream_batches",
 ]

@@ -16,7 +16,7 @@ from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.memory import tune_allocator
-from spikemesh.lm.train.tbptt import TBPTTRunner
+from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.system import peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
@@ -66,7 +66,9 @@ def measure_device(
         model = initialize(config, sample[:, :-1], seed=0).to(plan.device)
         accumulator = GradientAccumulator(plan)
         optimizer = AdamW(model, train_config)
-    runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
+    batches = stream_batches(text.text, text.tokenizer, train_config, seed=0)
+    batches.wait_until_ready()
+    runner = TBPTTRunner(batches, train_config, accumulator=accumulator)
     losses = []
     seconds = []
     progress.begin("training", 1 + num_steps, "steps")

@@ -24,13 +24,13 @@ from torch import Tensor, nn
 
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.data.batches import TokenizedText
+from spikemesh.lm.data.stream import BatchStream
 from spikemesh.lm.model import ModelConfig, SpikingLM, parse_model_config
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.agreement import check_device
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan, plan_training
-from spikemesh.lm.train.tbptt import TBPTTRunner
+from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 
 
 class _Setup(msgspec.Struct, tag=True):
@@ -129,8 +129,8 @@ def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
     check_device(config, train_config, plan)
     with explain_out_of_memory():
         model = SpikingLM(config).to(plan.device)
-    no_text = TokenizedText(np.empty(0, np.uint8), config.tokenizer)
-    return model, DataParallelRunner(ranks, no_text, train_config, seed=0, accumulator=GradientAccumulator(plan))
+    no_batches = stream_batches(np.empty(0, np.uint8), config.tokenizer, train_config, seed=0)
+    return model, DataParallelRunner(ranks, no_batches, train_config, accumulator=GradientAccumulator(plan))
 
 
 def _select_gpu() -> None:
@@ -149,9 +149,9 @@ class DataParallelRunner(TBPTTRunner):
     """A `TBPTTRunner` that splits each batch between the ranks. Each rank carries the neuron state of its own rows."""
 
     def __init__(
-        self, ranks: Ranks, text: TokenizedText, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator
+        self, ranks: Ranks, batches: BatchStream, config: TrainConfig, *, accumulator: GradientAccumulator
     ) -> None:
-        super().__init__(text, config, seed=seed, accumulator=accumulator)
+        super().__init__(batches, config, accumulator=accumulator)
         self._ranks = ranks
         first_row = config.batch_size * ranks.rank // ranks.size
         end_row = config.batch_size * (ranks.rank + 1) // ranks.size

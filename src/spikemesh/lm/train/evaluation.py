@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch.nn.utils.rnn import pad_sequence
 
-from spikemesh.lm.data import Corpus, TokenizedText
+from spikemesh.lm.data import Text, TokenizedText
 from spikemesh.lm.model import FusedModel, SpikingLM
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train.step import next_token_loss
@@ -26,14 +26,14 @@ EVAL_BATCH_SIZE = 16
 PADDING = -1
 
 
-def held_out_loss(model: SpikingLM, corpus: Corpus, progress: Progress = SILENT) -> float:
+def held_out_loss(model: SpikingLM, held_out: Text, progress: Progress = SILENT) -> float:
     """Return the loss on a fixed sample of about `EVAL_BYTES` bytes of the held-out text, in nats per byte.
 
     The sample's pieces have equal sizes in bytes, so models with any tokenizer are scored on the same text. Pieces with
     equal numbers of tokens would hold more of the easy text, whose tokens are long, and would understate the loss.
     """
     tokenizer = model.config.tokenizer
-    text = TokenizedText(corpus.held_out_text, tokenizer)
+    text = TokenizedText(held_out, tokenizer)
     pieces = text.encode_spaced_pieces(num_pieces=EVAL_BYTES // EVAL_SEQUENCE_BYTES, piece_bytes=EVAL_SEQUENCE_BYTES)
     pieces[0] = np.append(END_OF_TEXT, pieces[0])  # It starts a document, and may have only one token.
     pieces.sort(key=len)  # Batches of similar lengths need little padding.

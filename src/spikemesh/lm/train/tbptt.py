@@ -10,12 +10,15 @@ passages therefore take turns: the text that step `s` reads is continued at step
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from spikemesh.diloco.outer.result import StepReport
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS, TokenizedText, sample_batch, sample_tbptt_batch
+from spikemesh.lm.data.documents import ConcatenatedText, Text
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream, Pieces, Position, SpanStream, TextPieces
 from spikemesh.lm.model import ModelState, SpikingLM
+from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
@@ -23,21 +26,30 @@ from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.step import clip_and_step
 
 
-class TBPTTRunner:
-    """Samples the batch for each training step and carries neuron state between steps.
+def stream_batches(
+    text: Text | Pieces, tokenizer: Tokenizer, config: TrainConfig, *, seed: int, position: Position | None = None
+) -> BatchStream:
+    """Return the batches that a worker with this seed reads of a text in memory, or of a dataset."""
+    pieces = TextPieces(text) if isinstance(text, np.ndarray | ConcatenatedText) else text
+    spans = SpanStream(
+        pieces, tokenizer, seq_len=config.seq_len, span_sequences=config.tbptt_sequences, seed=seed, position=position
+    )
+    return BatchStream(spans, config.batch_size)
 
-    Batches depend only on `(seed, step)`, so a restart does not change which text a worker reads. The carried state is
-    not saved to disk, so a restarted worker begins from the initial neuron state.
+
+class TBPTTRunner:
+    """Trains on one batch after another, and carries neuron state between them.
+
+    The carried state is not saved to disk, so a restarted worker begins from the initial neuron state.
 
     `accumulator` computes the gradients. By default, it runs the whole batch at once in float32.
     """
 
     def __init__(
-        self, text: TokenizedText, config: TrainConfig, *, seed: int, accumulator: GradientAccumulator | None = None
+        self, batches: BatchStream, config: TrainConfig, *, accumulator: GradientAccumulator | None = None
     ) -> None:
-        self._text = text
+        self._batches = batches
         self._config = config
-        self._seed = seed
         self._accumulator = accumulator or GradientAccumulator(DevicePlan(micro_batch=config.batch_size))
         self._states: dict[int, ModelState] = {}
         """The carried neuron states, keyed by the step that will continue from them."""
@@ -47,12 +59,14 @@ class TBPTTRunner:
         self._states.clear()
 
     def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepReport:
-        """Take one optimizer step with learning rate `lr` on the batch for `step`. The loss is in nats per byte."""
-        batch = self.sample(step)
+        """Take one optimizer step with learning rate `lr` on the next batch. The loss is in nats per byte."""
+        tokens, resets = self._batches.read_batch()
+        carries_state = self._config.tbptt_sequences > 1
+        batch = Batch(torch.from_numpy(tokens), torch.from_numpy(resets) if carries_state else None)
         loss, grad_norm = self.backward(model, step, batch)
         clip_and_step(model, optimizer, grad_norm, lr, self._config)
-        targets = batch.tokens[:, 1:].numpy()
-        num_bytes = self._text.tokenizer.count_bytes(targets)
+        targets = tokens[:, 1:]
+        num_bytes = self._batches.spans.tokenizer.count_bytes(targets)
         return StepReport(loss=loss.item() * targets.size / num_bytes, num_tokens=targets.size, num_bytes=num_bytes)
 
     def backward(self, model: SpikingLM, step: int, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -62,12 +76,3 @@ class TBPTTRunner:
         if state is not None:
             self._states[step + INTERLEAVE_STEPS] = state
         return loss, grad_norm
-
-    def sample(self, step: int) -> Batch:
-        """Return the batch for `step`, without a neuron state."""
-        config = self._config
-        options = {"seed": self._seed, "step": step, "batch_size": config.batch_size, "seq_len": config.seq_len}
-        if config.tbptt_sequences == 1:
-            return Batch(torch.from_numpy(sample_batch(self._text, **options)))
-        batch = sample_tbptt_batch(self._text, **options, span_sequences=config.tbptt_sequences)
-        return Batch(torch.from_numpy(batch.tokens), torch.from_numpy(batch.resets))

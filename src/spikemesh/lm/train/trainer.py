@@ -1,6 +1,6 @@
 """The built-in trainer: the spiking model, AdamW and an ordinary training loop.
 
-`Trainer.run` takes steps on this worker's part of the dataset, and calls the step hook after each. The hook decides
+`Trainer.run` takes steps on this worker's batches, and calls the step hook after each. The hook decides
 when a round ends or other workers' updates are due. The `Learner` then does that work with the *outer optimizer*, which
 turns the change of the weights into an update. On a CUDA device, it works in the background on a `Mirror`, a copy of
 the weights in main memory.
@@ -29,6 +29,7 @@ from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.lm.data.batches import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Text
+from spikemesh.lm.data.stream import Pieces, Position
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.adamw import AdamW
@@ -37,7 +38,7 @@ from spikemesh.lm.train.data_parallel import DataParallelRunner
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
-from spikemesh.lm.train.tbptt import TBPTTRunner
+from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
 
@@ -47,6 +48,8 @@ MIN_FLOOR_TOPK = 0.25
 That floor keeps workers whose text lacks a token from outvoting those that need it. But with updates of 1/64 of the
 weights, it raised the loss even when all workers had the same data.
 """
+
+DATA_POLL_S = 0.5
 
 FOREGROUND_DEVICES = ("cpu", "mps")
 """These devices train in main memory, where a `Mirror` would crowd out the model. They do without one."""
@@ -62,8 +65,9 @@ class Trainer(LocalModel):
         train_config: Hyperparameters of the inner loop.
         outer_config: Hyperparameters of the outer optimizer.
         initial_weights: The run's initial weights [A].
-        text: The part of the training text that this worker trains on.
-        seed: This worker's seed for sampling batches.
+        text: The text to train on, in memory or as the pieces of a dataset.
+        seed: This worker's seed for the order of the text.
+        position: Where to continue reading the text.
         held_out: Text for measuring losses, which no worker trains on.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
@@ -76,7 +80,9 @@ class Trainer(LocalModel):
 
     Attributes:
         model: The model that is being trained.
-        learner: Connects the model to a run. Its number of steps selects the next batch.
+        learner: Connects the model to a run.
+        batches: Supplies the text of each step.
+        data_wait_s: For how long `run` has been waiting for the text of the next step. Other threads may read it.
 
     Raises:
         InvalidData: If `initial_weights` does not match `config`.
@@ -89,9 +95,10 @@ class Trainer(LocalModel):
         train_config: TrainConfig,
         outer_config: OuterConfig,
         initial_weights: Vector,
-        text: Text,
+        text: Text | Pieces,
         *,
         seed: int,
+        position: Position | None = None,
         held_out: Text | None = None,
         fixed_point_exponent: int = -26,
         plan: DevicePlan | None = None,
@@ -103,14 +110,16 @@ class Trainer(LocalModel):
         tune_allocator(config.layout)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config = train_config
+        # This starts a download, which then overlaps with building the model.
+        self.batches = stream_batches(text, config.tokenizer, train_config, seed=seed, position=position)
+        self.data_wait_s = 0.0
         self._accumulator = GradientAccumulator(plan, on_shrink)
         with explain_out_of_memory():
             self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
             self._optimizer = AdamW(self.model, train_config)
         self._held_out = None if held_out is None else TokenizedText(held_out, config.tokenizer)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
-        tokenized = TokenizedText(text, config.tokenizer)
-        self._runner = make_runner(tokenized, train_config, seed=seed, accumulator=self._accumulator)
+        self._runner = make_runner(self.batches, train_config, accumulator=self._accumulator)
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -140,12 +149,28 @@ class Trainer(LocalModel):
         """The current plan. Its micro-batch shrinks if the device runs out of memory."""
         return self._accumulator.plan
 
-    def run(self, hook: StepHook) -> None:
-        """Train as a worker of a run, until the run is complete or the node stops."""
+    def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
+        """Train as a worker of a run, until the run is complete or the node stops.
+
+        Args:
+            save_position: Receives the position in the text at the end of each round, and when training ends.
+        """
+        save_position = save_position or (lambda _: None)
         hook.start()
         while hook.wait_for_next_step():
+            # An outage may last for hours. Meanwhile, the loop must still answer the hook's job, and be able to stop.
+            if not self.batches.wait_until_ready(DATA_POLL_S):
+                self.data_wait_s += DATA_POLL_S
+                hook.sync()
+                continue
+            self.data_wait_s = 0.0
             report = self.train_step(hook.progress)
-            hook.after_step(report)
+            hook.count_step(report)
+            if self.learner.is_round_over:
+                save_position(self.batches.spans.position)
+            hook.sync()
+        self.data_wait_s = 0.0
+        save_position(self.batches.spans.position)
 
     def train(self, num_steps: int, progress: float) -> list[StepReport]:
         """Take `num_steps` steps without a node. `progress` is that of the first step."""

@@ -18,14 +18,13 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.errors import StoreError, TransportError
+from spikemesh.errors import DataError, StoreError, TransportError
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
     check_relay,
     normalize_bucket_url,
     normalize_bucket_urls,
-    parse_data_shard,
     parse_duration,
     parse_hours,
 )
@@ -34,7 +33,7 @@ from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.hub import is_hub_dataset
+from spikemesh.utils.files.hub import REPO_ID, is_remote_dataset
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
 from spikemesh.utils.units import quote_path
@@ -63,7 +62,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
 
     data: Annotated[str, Meta(description="dataset to train on; default: the run's, if it has one")] = ""
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
-    data_shard: Annotated[str, Meta(description="part of the dataset to train on: 0/4 is the first quarter")] = "0/1"
+    allow_private_addresses: Annotated[bool, Meta(description="true: the run's dataset may be in your network")] = False
+    hub_token_for: Annotated[str, Meta(description="Hub dataset for which your Hugging Face token may be used")] = ""
     eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""
     seed: Annotated[Seed | None, Meta(description="seed for the batch order; default: from the node's key")] = None
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
@@ -90,7 +90,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         """Return a copy with `options` applied. New buckets are added to the existing ones.
 
         Args:
-            options: Values by their name in `config.toml`, such as `{"data-shard": "0/4"}`.
+            options: Values by their name in `config.toml`, such as `{"max-mbit": 5}`.
 
         Raises:
             ValueError: If an option is unknown or its value is invalid.
@@ -145,8 +145,13 @@ def _check_absolute(location: str) -> None:
 
 
 def _check_dataset(location: str) -> None:
-    if not is_hub_dataset(location):
+    if not is_remote_dataset(location):
         _check_absolute(location)
+
+
+def _check_repo_id(repo: str) -> None:
+    if not REPO_ID.fullmatch(repo):
+        raise ValueError("expected the name of a dataset on the Hugging Face Hub, as OWNER/NAME")
 
 
 def _check_buckets(urls: tuple[str, ...]) -> None:
@@ -158,7 +163,7 @@ def _check_buckets(urls: tuple[str, ...]) -> None:
 _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "data": _check_dataset,
     "eval-data": _check_dataset,
-    "data-shard": parse_data_shard,
+    "hub-token-for": _check_repo_id,
     "hours": parse_hours,
     "only-idle": check_idle_supported,
     "for": parse_duration,
@@ -186,7 +191,9 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
         try:
             check_option(name, value)
         except ValueError as error:
-            may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
+            may_hold_secret = name in ("bucket", "relay", "data", "eval-data") and any(
+                mark in str(value) for mark in "@?"
+            )
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
             raise ValueError(f"{entry}: {error}") from error
     return dict(options)
@@ -194,8 +201,6 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
 
 def encode_path(path: Path) -> str:
     """Convert a path to an absolute string for TOML. A path that is not valid UTF-8 becomes a file:// URL."""
-    if is_hub_dataset(path):
-        return str(path)
     path = path.absolute()
     try:
         str(path).encode()
@@ -204,11 +209,16 @@ def encode_path(path: Path) -> str:
     return str(path)
 
 
-def make_dataset_options(data: Path | None, column: str) -> Mapping[str, object]:
-    """Return the options that make a new run's first node train on `data`, the dataset used to create the run."""
-    if data is None or data.absolute().is_relative_to("/dev"):  # A pipe such as /dev/stdin cannot be read again.
-        return {}
-    return {"data": encode_path(data), "column": column}
+def encode_dataset(location: str | Path) -> str:
+    """Like `encode_path`, but leave the name of a Hub dataset and URLs as they are."""
+    if location == "":  # As a path, this would be the current folder.
+        raise DataError("the dataset path is empty. Specify a text file or a folder.")
+    return str(location) if is_remote_dataset(location) else encode_path(Path(location))
+
+
+def decode_dataset(text: str) -> str | Path:
+    """Convert the result of `encode_dataset` back."""
+    return text if is_remote_dataset(text) else decode_path(text)
 
 
 def decode_path(text: str) -> Path:

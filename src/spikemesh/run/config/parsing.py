@@ -1,4 +1,4 @@
-"""Parse and validate the values that users type: folders, tickets, addresses, names, data shards and times.
+"""Parse and validate the values that users type: folders, tickets, addresses, names and times.
 
 The `check_*` functions for option values return their argument unchanged. For invalid input, the `check_*` and
 `parse_*` functions raise a `ValueError` that shows the expected format, unless their docstring names another error.
@@ -26,7 +26,6 @@ MAX_RELAYS = 4
 MAX_RELAY_CHARS = 200
 """A ticket has room for this many relays, with this many characters in all."""
 
-MAX_DATA_SHARDS = 1_000_000
 """A sanity limit, far above the size of any swarm."""
 
 MAX_SEED = (1 << 64) - 1
@@ -182,16 +181,6 @@ def normalize_bucket_url(location: str | Path) -> str:
         shown = "" if set("@?") & set(text) else f", got {text!r:.80}"  # It may contain credentials.
         raise ValueError(f"expected a bucket as a URL such as s3://name/folder, or as a path such as ./shared{shown}")
     return text if "://" in text else str(Path(os.path.expanduser(text)).absolute())  # noqa: PTH111  It never raises.
-
-
-def parse_data_shard(text: str) -> tuple[int, int]:
-    """Parse `I/N` into (shard index, number of shards). The index counts from 0, like a torch rank."""
-    index, _, count = text.partition("/")
-    if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
-        raise ValueError(f"expected a data shard I/N with 0 <= I < N, such as 0/4 for the first quarter, got {text!r}")
-    if int(count) > MAX_DATA_SHARDS:
-        raise ValueError(f"expected at most {MAX_DATA_SHARDS:,} data shards, one for each worker, got {text!r:.80}")
-    return int(index), int(count)
 
 
 def check_seed(seed: int) -> int:

@@ -8,7 +8,6 @@ an admin's decision that removes updates or a sealer, and a *restore point* is a
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Literal
@@ -34,42 +33,32 @@ class LossPoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DatasetStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of the dataset that a node trains on, and how much of that part the node has seen over all sessions."""
+    """The dataset that a node trains on, and how much of it the node has read over all sessions."""
 
-    path: str
-    """The dataset's path, or "" for the default dataset (Python's standard library)."""
-    data_shard: str
-    """Which part of the dataset this node trains on, as "index/count"."""
+    name: str
+    """The dataset's path, its name on the Hub, or its URLs."""
     num_bytes: int
+    """The estimated size of its text."""
+    num_downloaded_bytes: int = 0
     num_steps: int = 0
     num_tokens: int = 0
     num_trained_bytes: int = 0
     """The size of the text of those tokens. Text that was read twice counts twice."""
-    coverage: float = 0.0
-    """Expected fraction of the bytes that were sampled at least once, assuming uniform sampling."""
     loss_curve_nats: tuple[LossPoint, ...] = ()
     """The merged model's held-out losses, oldest first and spread evenly over the run."""
 
     def add_progress(
-        self, *, num_steps: int, num_tokens: int, num_bytes: int, losses: Iterable[LossPoint]
+        self, *, num_steps: int, num_tokens: int, num_bytes: int, num_downloaded_bytes: int, losses: Iterable[LossPoint]
     ) -> DatasetStatistics:
-        """Return a copy with more losses, and with more steps, which have read `num_tokens` of `num_bytes` in total.
-
-        Sampling t bytes at random from a text of n bytes misses a given byte with probability e^(-t/n).
-        """
+        """Return a copy with more losses, and with more steps, which have read `num_tokens` of `num_bytes` in total."""
         return msgspec.structs.replace(
             self,
             num_steps=self.num_steps + num_steps,
             num_tokens=self.num_tokens + num_tokens,
             num_trained_bytes=self.num_trained_bytes + num_bytes,
-            coverage=1 - (1 - self.coverage) * math.exp(-num_bytes / self.num_bytes),
+            num_downloaded_bytes=self.num_downloaded_bytes + num_downloaded_bytes,
             loss_curve_nats=downsample_losses((*self.loss_curve_nats, *losses)),
         )
-
-    def resize(self, num_bytes: int) -> DatasetStatistics:
-        """Return a copy for a dataset that now has `num_bytes`. For example, doubling the size halves `coverage`."""
-        coverage = min(1.0, self.coverage * self.num_bytes / num_bytes)
-        return msgspec.structs.replace(self, num_bytes=num_bytes, coverage=coverage)
 
 
 def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:

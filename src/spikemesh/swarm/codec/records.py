@@ -54,7 +54,8 @@ MAX_TOKENS = 1 << 38
 """The most tokens of one update. The total of the longest possible history then fits in MessagePack's 64 bits."""
 MAX_BLOB_BYTES = 1 << 40
 
-MAX_GENESIS_BYTES = 1 << 20
+MAX_GENESIS_BYTES = 4 << 20
+"""Enough for the list of a dataset's files, and small enough for one message."""
 MAX_TENSORS = 65_536
 MAX_ELEMENTS = 1 << 48
 """Maximum number of elements in a tensor, enough for a sparse matrix with 2**24 rows and columns."""
@@ -234,7 +235,6 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from check_range("length of the architecture's name", len(genesis.architecture), 0, MAX_NAME_CHARS)
-    yield from check_range("length of the dataset's name", len(genesis.dataset), 0, MAX_NAME_CHARS)
     yield from _find_config_problems("model", genesis.model)
     yield from _find_config_problems("train", genesis.train)
     yield from _find_config_problems("outer", genesis.outer)

@@ -62,7 +62,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         default_invite: Public key of the run's first invite.
         max_guest_workers: In a public run, the number of workers that all guests together count as. 0 in a private run.
         architecture: Names the code that can run the model. A node stores and merges the weights of any architecture.
-        dataset: Names the data that a worker trains on unless it brings its own. If empty, each worker must bring some.
+        dataset: Describes the data to train on and the validation set, in a format that belongs to `architecture`.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
@@ -85,7 +85,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     default_invite: bytes
     max_guest_workers: int = 0
     architecture: str = ""
-    dataset: str = ""
+    dataset: bytes = b""
     model: dict[str, Scalar]
     train: dict[str, Scalar]
     outer: dict[str, Scalar]

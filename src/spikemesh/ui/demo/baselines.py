@@ -5,9 +5,8 @@ token budgets come from the records of the merged updates, so they include the l
 that was never merged, such as the round during which the demo kills a worker.
 
 - The *centralized* baseline trains on the whole dataset as a cluster would, with one worker's batch size for each of
-  the four data shards. It gets the tokens of all workers together, including the late fifth one.
-- The *single-worker* baseline is one worker that trains alone on its data shard. It gets the tokens of the busiest
-  worker.
+  the first four workers. It gets the tokens of all workers together, including the late fifth one.
+- The *single-worker* baseline is one worker that trains alone. It gets the tokens of the busiest worker.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from collections.abc import Collection
 
 import msgspec
 
-from spikemesh.lm.data import Corpus, TokenizedText
+from spikemesh.lm.data import Corpus
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import SpikingLM
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss
+from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss, stream_batches
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
-from spikemesh.ui.demo.swarm import NUM_SHARDS
+from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -51,14 +50,13 @@ def train_baselines(
     genesis = founder.read_genesis()
     run_config = TrainConfig.from_dict(genesis.train)
 
-    def train(name: str, num_shards: int, num_tokens: int) -> Baseline:
-        """Train on `num_shards` of the workers' data shards, with one worker's batch size for each."""
-        config = run_config.replace(batch_size=num_shards * run_config.batch_size)
+    def train(name: str, num_workers: int, num_tokens: int) -> Baseline:
+        """Train with the batch size of `num_workers` together."""
+        config = run_config.replace(batch_size=num_workers * run_config.batch_size)
         tensors = read_initial_tensors(founder.path, genesis, [INITIAL_WEIGHTS_KEY])
         model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
-        text = TokenizedText(corpus.get_shard(0, NUM_SHARDS // num_shards), model.config.tokenizer)
-        # The runner draws the batches, and carries the neurons' state between them (truncated BPTT).
-        runner = TBPTTRunner(text, config, seed=BASELINE_SEED + seed)
+        batches = stream_batches(corpus.train_text, model.config.tokenizer, config, seed=BASELINE_SEED + seed)
+        runner = TBPTTRunner(batches, config)  # It carries the neurons' state between batches (truncated BPTT).
         optimizer = AdamW(model, config)
         step_tokens = config.batch_size * config.seq_len
         num_steps = math.ceil(num_tokens / step_tokens)
@@ -68,10 +66,10 @@ def train_baselines(
             report = runner.train_step(model, optimizer, step, config.lr_at(step / num_steps))
             num_bytes += report.num_bytes
             progress.advance(1)
-        loss_nats = held_out_loss(model, corpus, progress)
+        loss_nats = held_out_loss(model, corpus.held_out_text, progress)
         return Baseline(loss_nats=loss_nats, num_tokens=num_steps * step_tokens, num_bytes=num_bytes)
 
     return Baselines(
         single_worker=train("single-worker", 1, max(worker_tokens)),
-        centralized=train("centralized", NUM_SHARDS, sum(worker_tokens)),
+        centralized=train("centralized", NUM_FIRST_WORKERS, sum(worker_tokens)),
     )

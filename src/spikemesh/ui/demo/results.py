@@ -108,8 +108,8 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
             )
             for name, node in nodes.items()
         ],
-        loss_nats=held_out_loss(model, corpus, progress),
-        bigram_loss_nats=bigram_loss(corpus),
+        loss_nats=held_out_loss(model, corpus.held_out_text, progress),
+        bigram_loss_nats=bigram_loss(corpus.train_text, corpus.held_out_text),
         encoded_bytes_per_parameter=update_bytes / num_parameters,
         transport_bytes_per_parameter=download_bytes / num_parameters,
         sample=(SAMPLE_PROMPT + sample).decode(errors="replace"),
@@ -148,11 +148,10 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
     if results.baselines is None:
         return rows
 
-    # The centralized batch is one worker's batch for each of the four data shards. The late worker adds no shard.
     single = results.baselines.single_worker
     centralized = results.baselines.centralized
     for label, baseline, setup in (
-        ("Single worker", single, "with one data shard"),
+        ("Single worker", single, "alone"),
         ("Centralized", centralized, "with four times the batch size"),
     ):
         text = _describe_text(baseline.num_tokens, baseline.num_bytes)

@@ -20,13 +20,14 @@ from rich.text import Text
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.lm.create import create_run
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.worker import TrainingSetup, load_dataset
-from spikemesh.run.config.node_config import NodeConfig, decode_path, encode_path
+from spikemesh.lm.dataset_setup import choose_founder_options
+from spikemesh.lm.worker_data import check_enough_text
+from spikemesh.run.config.node_config import decode_dataset, encode_dataset
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.demo.baselines import train_baselines
 from spikemesh.ui.demo.results import Results, describe_results, evaluate_demo
-from spikemesh.ui.demo.swarm import FOUNDER, NUM_SHARDS, train_swarm
+from spikemesh.ui.demo.swarm import FOUNDER, train_swarm
 from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files import write_file_atomic
@@ -42,11 +43,18 @@ class DemoOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     seed: int
     data: str
-    """The dataset's encoded path, or "" for Python's standard library."""
+    """The dataset's encoded location, or "" for Python's standard library."""
 
 
 def run_demo(
-    folder: Path, *, data: Path | None, seed: int, preset: str, fresh: bool, compare: bool, dashboard_url: str | None
+    folder: Path,
+    *,
+    data: str | Path | None,
+    seed: int,
+    preset: str,
+    fresh: bool,
+    compare: bool,
+    dashboard_url: str | None,
 ) -> None:
     """Run the demo and print its results. If `folder` holds a finished demo, print those without training again.
 
@@ -68,7 +76,7 @@ def run_demo(
     if not has_demo and folder.exists() and any(folder.iterdir()):
         raise SpikemeshError(f"{folder} holds files that are not a demo.", hint="Choose another --folder.")
     treat_termination_as_interrupt()  # The demo then stops its workers before it exits.
-    options = DemoOptions(seed=seed, data=encode_path(data) if data else "")
+    options = DemoOptions(seed=seed, data="" if data is None else encode_dataset(data))
     if has_demo and not fresh:
         options, results = _read_finished_demo(folder, options)
     else:
@@ -124,20 +132,21 @@ def _train(folder: Path, options: DemoOptions, preset: str, dashboard_url: str |
         progress.begin("creating the initial weights", 0)
         founder = RunFolder(folder / FOUNDER)
         data = corpus if options.data else None
+        worker_options = choose_founder_options(decode_dataset(options.data), corpus.listing) if options.data else {}
         create_run(founder, data=data, name="demo", preset=preset, seed=options.seed, progress=progress)
     if dashboard_url is not None:
         Console().print(Text.assemble("\n  Watch the run live at ", (dashboard_url, "bold cyan"), "\n"), soft_wrap=True)
 
-    train_swarm(folder, seed=options.seed, data=decode_path(options.data) if options.data else None)
+    train_swarm(folder, seed=options.seed, options=worker_options)
     with show_progress() as progress:
         results = evaluate_demo(folder, corpus, seed=options.seed, progress=progress)
     return msgspec.structs.replace(results, wall_s=time.monotonic() - start_s)
 
 
 def _load_corpus(data: str) -> Corpus:
-    """Load the dataset at the encoded path `data`, and reject it if a worker's shard would be too small."""
-    corpus = load_dataset(TrainingSetup(config=NodeConfig(data=data, data_shard=f"0/{NUM_SHARDS}"))).corpus
-    assert corpus is not None
+    """Sample the dataset at the encoded location `data`, and reject it if it is too small."""
+    corpus = Corpus.load(decode_dataset(data) if data else None)
+    check_enough_text(corpus)
     return corpus
 
 

@@ -1,6 +1,6 @@
 """Train the demo's model with local worker processes, of which one is killed and one joins late.
 
-Four workers start together, each on its own quarter (*shard*) of the data, and a fifth joins late. The first worker,
+Four workers start together, and a fifth joins late. Each reads the dataset in its own order. The first worker,
 the *founder*, has the new run in its folder, and the others join with its ticket. The demo succeeds if all five end
 with the same *digest*, the hash of their merged weights, despite the events in `SCHEDULE`.
 """
@@ -8,20 +8,21 @@ with the same *digest*, the hash of their merged weights, despite the events in 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
+from spikemesh.run.config.node_config import decode_dataset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause, write_pause
 from spikemesh.ui.demo.live import Row, show_swarm
 from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, NodeProcess, have_converged
 from spikemesh.ui.display.progress import show_progress
 
-NUM_SHARDS = 4
-"""The number of workers that train from the start. The late worker shares the founder's data shard."""
+NUM_FIRST_WORKERS = 4
+"""The number of workers that train from the start."""
 
-NAMES = tuple(f"worker-{number}" for number in range(1, NUM_SHARDS + 2))
+NAMES = tuple(f"worker-{number}" for number in range(1, NUM_FIRST_WORKERS + 2))
 FOUNDER = NAMES[0]
 KILLED = NAMES[1]
 LATE = NAMES[-1]
@@ -36,15 +37,18 @@ SCHEDULE = (
 AGREE_TIMEOUT_S = 120.0
 
 
-def train_swarm(folder: Path, *, seed: int, data: Path | None) -> None:
+def train_swarm(folder: Path, *, seed: int, options: Mapping[str, object]) -> None:
     """Run the workers until all have finished with equal digests.
+
+    Args:
+        options: The options with which the workers read the dataset, by their names in `config.toml`.
 
     Raises:
         SpikemeshError: If a worker exits, or the digests still differ `AGREE_TIMEOUT_S` after all have finished.
     """
-    workers = {name: _make_worker(folder, name, seed, data) for name in NAMES}
+    workers = {name: _make_worker(folder, name, seed, options) for name in NAMES}
     with LocalSwarm([*workers.values()]):
-        ticket = _start_together([workers[name] for name in NAMES[:NUM_SHARDS]])
+        ticket = _start_together([workers[name] for name in NAMES[:NUM_FIRST_WORKERS]])
         schedule = list(SCHEDULE)
         deadline_s = None
         with show_swarm() as display:
@@ -71,13 +75,14 @@ def train_swarm(folder: Path, *, seed: int, data: Path | None) -> None:
                 time.sleep(POLL_S)
 
 
-def _make_worker(folder: Path, name: str, seed: int, data: Path | None) -> NodeProcess:
-    index = NAMES.index(name)
-    options = ["--name", name, "--data-shard", f"{index % NUM_SHARDS}/{NUM_SHARDS}"]
-    options += ["--seed", str(seed * 1000 + index), "--bind", "127.0.0.1:0", "--threads", "1"]
-    if data is not None:
-        options += ["--data", str(data)]
-    return NodeProcess(RunFolder(folder / name), options)
+def _make_worker(folder: Path, name: str, seed: int, options: Mapping[str, object]) -> NodeProcess:
+    own_seed = seed * 1000 + NAMES.index(name)
+    arguments = ["--name", name, "--seed", str(own_seed), "--bind", "127.0.0.1:0", "--threads", "1"]
+    for option, value in options.items():
+        if option == "data":
+            value = decode_dataset(str(value))
+        arguments.append(f"--{option}" if value is True else f"--{option}={value}")
+    return NodeProcess(RunFolder(folder / name), arguments)
 
 
 def _start_together(workers: Sequence[NodeProcess]) -> str:

@@ -3,13 +3,14 @@
 The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
 A checkpoint merge can therefore take an id in place of a path, and show the id in its messages. Nothing is downloaded.
 
-This module also tells the name of a Hub dataset from a local path, and checks that a local dataset exists.
+This module also tells a Hub dataset and a URL from a local path, and checks that a local dataset exists.
 """
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from spikemesh.errors import DataError
@@ -51,6 +52,26 @@ def is_hub_dataset(path: str | Path) -> bool:
     return str(path).startswith(DATASET_PREFIX)
 
 
+def is_url(location: str | Path) -> bool:
+    return str(location).startswith(("https://", "http://", "s3://"))
+
+
+def is_remote_dataset(location: str | Path) -> bool:
+    return is_hub_dataset(location) or is_url(location)
+
+
+def join_locations(locations: str | Path | Sequence[str | Path]) -> str:
+    """Return one string for a dataset, in which whitespace separates URLs. Raise `DataError` for several paths."""
+    if isinstance(locations, str | os.PathLike):
+        return str(locations)
+    if len(locations) != 1 and not all(map(is_url, locations)):
+        raise DataError(
+            f"expected one path, one Hub dataset or some URLs, got {', '.join(map(str, locations)):.200}.",
+            hint="To train on several local files, put them into one folder.",
+        )
+    return " ".join(map(str, locations))
+
+
 def shorten_cache_paths(text: str) -> str:
     """Replace the paths of cached snapshots in `text` with their repository ids."""
     return SNAPSHOT.sub(r"\1/\2", text) if "models--" in text else text
@@ -67,13 +88,13 @@ def _cache_dir() -> Path:
         return cache
 
 
-def check_dataset_exists(location: str | os.PathLike[str] | None) -> None:
+def check_dataset_exists(location: str | Path | None) -> None:
     """Raise `DataError` if a local dataset is missing, without reading it. None stands for the default dataset."""
     if location is None:
         return
     if location == "":
         raise DataError("the dataset path is empty. Specify a text file or a folder.")
     path = Path(location)
-    if not is_hub_dataset(path) and not path.exists():
+    if not is_remote_dataset(location) and not path.exists():
         hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
         raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")

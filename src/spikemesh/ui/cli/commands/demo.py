@@ -23,7 +23,7 @@ def demo(
             help="Folder for the workers and the report. Default: runs/demo, or runs/demo-SEED for a nonzero seed.",
         ),
     ] = None,
-    data: Annotated[Path | None, typer.Option(help=f"Dataset to train on. {DATA_HELP}")] = None,
+    data: Annotated[str | None, typer.Option(metavar="DATASET", help=f"Dataset to train on. {DATA_HELP}")] = None,
     seed: Annotated[
         int, typer.Option(min=0, max=MAX_SEED // 1000 - 1, help="Seed for the initial weights and the batch order.")
     ] = 0,
@@ -37,13 +37,13 @@ def demo(
 ) -> None:
     """Train a model with four workers on this machine.
 
-    Each worker is a separate process that trains on a quarter of the dataset, and a dashboard shows the run live.
+    Each worker is a separate process that reads the dataset in its own order, and a dashboard shows the run live.
     Partway through, one worker is killed and later restarted, and a fifth joins. At the end, the demo checks that
     all workers have the same weights, evaluates the model, and writes report.html and report.json. With the
     default preset, this takes about 4 minutes on two cores.
 
-    With --compare, the demo then trains two baselines. One trains on all data, for as many tokens as all workers
-    together. The other trains on a quarter of the data, for as many tokens as the busiest worker.
+    With --compare, the demo then trains two baselines. One trains on as many tokens as all workers together,
+    and the other on as many as the busiest worker.
 
     If the folder holds a finished demo, the command only prints its results. Press Ctrl-C to stop. A stopped demo
     cannot be continued, so start over with --fresh.

@@ -28,7 +28,7 @@ MAX_LISTED = 10
 
 def eval(
     source: Annotated[Path, MODEL_ARGUMENT],
-    data: Annotated[Path, typer.Option(help=f"Text to score. {DATA_FORMATS_HELP}")],
+    data: Annotated[str, typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP}")],
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -36,9 +36,9 @@ def eval(
     """Measure a model's loss on a dataset.
 
     Every byte is scored, so use text that the model was not trained on. The model's state is carried through each
-    document (a file, or a row of a table). The loss is given per byte, so models with different tokenizers can be
-    compared. For the word perplexity, words are separated by whitespace. If the dataset has splits, only the test split
-    is scored.
+    document (a row of a table, or up to 1 MiB of a text file). The loss is given per byte, so models with different
+    tokenizers can be compared. For the word perplexity, words are separated by whitespace. If the dataset has splits,
+    only the test split is scored.
 
     \b
     Examples:

@@ -49,7 +49,10 @@ def export(
         ),
     ] = False,
     data: Annotated[
-        Path | None, typer.Option(help="`hf` only: measure the loss for the model card on this text, as `eval` does.")
+        str | None,
+        typer.Option(
+            metavar="DATASET", help="`hf` only: measure the loss for the model card on this text, as `eval` does."
+        ),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     force: Annotated[bool, FORCE_OPTION] = False,
@@ -99,7 +102,7 @@ def export(
         _print_updates(source, run.num_updates)
 
 
-def _export_hf(source: Path, out: Path, data: Path | None, column: str, *, force: bool) -> None:
+def _export_hf(source: Path, out: Path, data: str | None, column: str, *, force: bool) -> None:
     from spikemesh.lm.export.export import export_hf
 
     with show_progress() as progress:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.dataset import describe_dataset
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_rounds
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name
@@ -31,13 +30,12 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_lines, escape_name, format_model_size
+from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import Inheritance, RunRequest, TokenizerFit
-    from spikemesh.lm.data import Corpus
 
 
 def init(
@@ -47,10 +45,12 @@ def init(
         typer.Argument(metavar="FOLDER", file_okay=False, help="New or empty folder for the run's first node."),
     ] = None,
     data: Annotated[
-        Path | None,
+        list[str] | None,
         typer.Option(
-            help="Dataset that the first node will train on. The tokenizer is learned from a sample of it, and the "
-            f"initial firing rates are tuned on it. {DATA_HELP}"
+            metavar="DATASET",
+            help="The run's dataset, which all workers stream. If it is local, only your node trains on it, and other "
+            "workers bring their own. A sample of it gives the tokenizer, the initial firing rates and the validation "
+            f"set. Repeat the option for several URLs. {DATA_HELP}",
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
@@ -104,7 +104,7 @@ def init(
             "held-out text. Without this flag, only people with an invite can contribute.",
         ),
     ] = False,
-    eval_data: Annotated[Path | None, typer.Option(help=EVAL_DATA_HELP)] = None,
+    eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
 ) -> None:
     """Create a new training run.
 
@@ -120,6 +120,7 @@ def init(
     \b
     Examples:
       spikemesh init my-run --data ./books
+      spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT
       spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init --show nano > my-preset.toml
     """
@@ -139,14 +140,15 @@ def init(
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.lm.create import RunRequest, create_requested_run
-    from spikemesh.utils.files.hub import check_dataset_exists
+    from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
-    check_dataset_exists(data)
+    location = join_locations(data) if data else None
+    check_dataset_exists(location)
     check_dataset_exists(eval_data)
     request = RunRequest(
         name=name,
         init_from=model,
-        data=data,
+        data=location,
         column=column,
         eval_data=eval_data,
         preset=preset,
@@ -165,17 +167,12 @@ def init(
             run,
             request,
             progress=progress,
-            on_dataset=_print_dataset,
+            on_notice=print,
             on_tokenizer=_print_tokenizer,
-            on_kept_tokenizer=print,
         )
     if inherited is not None:
         _print_inheritance(run, request, inherited)
     _print_summary(run, request)
-
-
-def _print_dataset(corpus: Corpus) -> None:
-    print(escape_lines(str(describe_dataset(corpus))))
 
 
 def _print_tokenizer(fit: TokenizerFit) -> None:
@@ -198,6 +195,7 @@ def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritan
 
 
 def _print_summary(run: RunFolder, request: RunRequest) -> None:
+    from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
     from spikemesh.run.keys import get_admin_key_path
 
     genesis = run.read_genesis()
@@ -213,13 +211,17 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
     saved = run.read_config()
-    # The genesis names a default dataset only if the run was created without one of its own.
-    if genesis.dataset:
+    dataset = read_run_dataset(genesis)
+    if dataset.source == STANDARD_LIBRARY:
         print("the run has no --data, so its workers train on the source code of Python's standard library")
+    elif dataset.source is not None:
+        print(escape_name(f"workers will stream {dataset.name}, so they need only a ticket"))
+    else:
+        print("the run does not share a dataset, so each worker brings its own (--data)")
     if request.public:
-        text = saved.eval_data or f"the held-out part of {saved.data or 'the standard library'}"
+        text = saved.eval_data or f"the held-out part of {saved.data or dataset.name or 'the standard library'}"
         print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
-    data_option = "" if saved.data or genesis.dataset else " --data PATH"
+    data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
     if request.buckets:
         print(describe_ticket(run))

@@ -21,7 +21,7 @@ import typer
 
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
-from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_path
+from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_dataset, encode_path
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.join import prepare_join, run_node
 from spikemesh.ui.cli.arguments import usage_errors
@@ -111,8 +111,13 @@ def join(
         ),
     ],
     data: Annotated[
-        Path | None,
-        _option(COMMON, f"Dataset to train on. {DATA_FORMATS_HELP} Required if the run was created with --data."),
+        str | None,
+        _option(
+            COMMON,
+            f"Your own dataset to train on. {DATA_FORMATS_HELP} Default: the run's dataset. A run that was created "
+            "from local files has none.",
+            metavar="DATASET",
+        ),
     ] = None,
     folder: Annotated[
         Path | None, _option(COMMON, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
@@ -124,15 +129,19 @@ def join(
     ] = None,
     dashboard: Annotated[bool, _option(COMMON, "Show this node in a web page while it runs.", "--dashboard")] = False,
     column: Annotated[str | None, _option(DATA, f"{COLUMN_HELP} Default: text.")] = None,
-    data_shard: Annotated[
-        str | None,
+    allow_private_addresses: Annotated[
+        bool | None,
         _option(
             DATA,
-            "Split the dataset into N parts and train on part I, counting from 0. Default: 0/1 (all data).",
-            metavar="I/N",
+            "Let the run's dataset be on this machine or in your network, or use plain HTTP. The run's admin could "
+            "then have your node train on, and so reveal, what those servers hold.",
         ),
     ] = None,
-    eval_data: Annotated[Path | None, _option(DATA, EVAL_DATA_HELP)] = None,
+    hub_token_for: Annotated[
+        str | None,
+        _option(DATA, "Use your Hugging Face token if the run's dataset is this one.", metavar="OWNER/NAME"),
+    ] = None,
+    eval_data: Annotated[str | None, _option(DATA, EVAL_DATA_HELP, metavar="DATASET")] = None,
     seed: Annotated[
         int | None,
         _option(DATA, "Seed for the batch order. Default: derived from the node's key.", min=0, max=MAX_SEED),
@@ -211,7 +220,7 @@ def join(
 ) -> None:
     """Join a run and train with other workers.
 
-    This starts a node, which trains on your data in rounds of a fixed number of steps. After each round, the node sends
+    This starts a node, which trains in rounds of a fixed number of steps. After each round, the node sends
     its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
     run `spikemesh join FOLDER` to resume.
 
@@ -223,15 +232,17 @@ def join(
     \b
     Examples:
       spikemesh join my-run
-      spikemesh join TICKET --data ./books --data-shard 1/4
+      spikemesh join TICKET
+      spikemesh join TICKET --data ./books
       spikemesh join TICKET --hours 22-7 --max-mbit 5
       torchrun --nproc-per-node 2 -m spikemesh join my-run
     """
     options = {
-        "data": data and encode_path(data),
+        "data": None if data is None else encode_dataset(data),
         "column": column,
-        "data-shard": data_shard,
-        "eval-data": eval_data and encode_path(eval_data),
+        "allow-private-addresses": allow_private_addresses,
+        "hub-token-for": hub_token_for,
+        "eval-data": None if eval_data is None else encode_dataset(eval_data),
         "seed": seed,
         "train": train,
         "hours": hours,

@@ -211,11 +211,13 @@ def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: 
 
 def _build_dataset_rows(dataset: DatasetStatistics, num_final_updates: int | None) -> Iterator[tuple[str, str]]:
     """Yield the rows about the data and the loss. `num_final_updates` is the size of a stopped node's model."""
-    shard = "" if dataset.data_shard == "0/1" else f", shard {dataset.data_shard}"
-    source = f"{format_bytes(dataset.num_bytes)} of {dataset.path or 'the standard library'}{shard}"
-    coverage = format_percent(dataset.coverage, 0)
+    text = f"{dataset.name} ({format_bytes(dataset.num_bytes)} of text)"
     epochs = dataset.num_trained_bytes / dataset.num_bytes
-    yield "dataset", f"{source}: {coverage} seen in {format_count(dataset.num_steps, 'step')}, {epochs:.1f} epochs"
+    text += f": read {format_bytes(dataset.num_trained_bytes)} in {format_count(dataset.num_steps, 'step')}"
+    text += f", {epochs:.2f} epochs"
+    if dataset.num_downloaded_bytes:
+        text += f", downloaded {format_bytes(dataset.num_downloaded_bytes)}"
+    yield "dataset", text
     if dataset.loss_curve_nats:
         losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
         num_measured = dataset.loss_curve_nats[-1].num_updates

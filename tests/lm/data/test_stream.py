@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from spikemesh.errors import DataError
-from spikemesh.lm.datasets import pieces
-from spikemesh.lm.datasets.files import Retrier
-from spikemesh.lm.datasets.pieces import PieceCache
-from spikemesh.lm.datasets.stream import MAX_OPEN_PIECES, Position, SpanStream
+from spikemesh.lm.data import pieces
+from spikemesh.lm.data.files import Retrier
+from spikemesh.lm.data.pieces import PieceCache
+from spikemesh.lm.data.stream import MAX_OPEN_PIECES, Position, SpanStream
 from spikemesh.lm.tokenizer import Tokenizer
 from tests.support.dataset_server import REPO, DatasetServer
 from tests.support.datasets import find_numbers, make_rows, open_cache, to_json_lines, to_parquet, write_files

@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from spikemesh.errors import DataError, InvalidData
-from spikemesh.lm.datasets.files import DatasetFiles, Retrier, Stopped
-from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable
-from spikemesh.lm.datasets.listing import DataFile, Folder, Hub, Listing, Origin, Web, decode_listing, encode_listing
-from spikemesh.lm.datasets.pieces import PieceCache
-from spikemesh.lm.datasets.sources import list_dataset
+from spikemesh.errors import DataError, DataUnavailable, InvalidData
+from spikemesh.lm.data.files import DatasetFiles, Retrier, Stopped
+from spikemesh.lm.data.http import Client, FileMissing
+from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing, Origin, Web, decode_listing, encode_listing
+from spikemesh.lm.data.pieces import PieceCache
+from spikemesh.lm.data.sources import list_dataset
 from tests.s3_server import s3_server, use_s3
 from tests.support.dataset_server import COMMIT, CUT_SHORT, REPO, DatasetServer, serve_dataset
 from tests.support.datasets import (
@@ -227,7 +227,7 @@ def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:
     data = write_files(tmp_path / "data", FILES)
     cache = open_cache(data, tmp_path / "cache", Retrier(3))
     data.rename(tmp_path / "unplugged")
-    with pytest.raises(Unavailable):
+    with pytest.raises(DataUnavailable):
         cache.load(0)
     (tmp_path / "unplugged").rename(data)
     assert read_numbers(cache) == list(range(400)) and not cache.skipped.files

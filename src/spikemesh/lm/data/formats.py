@@ -22,23 +22,21 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import IO, Any, cast
 
-from spikemesh.errors import DataError, SpikemeshError
+from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
-from spikemesh.lm.data.extraction import GZIP_MAGIC, ZSTD_MAGIC, import_pyarrow
+from spikemesh.lm.data.files import RangeFile, Stopped
 from spikemesh.lm.data.layout import get_suffix
-from spikemesh.lm.data.tables import (
-    ARROW_STREAM_MAGIC,
-    JSON_PARSERS,
-    PARQUET_MAGIC,
-    check_table_format,
-    decode_json,
-    read_row,
-)
-from spikemesh.lm.datasets.files import RangeFile, Stopped
+from spikemesh.lm.data.tables import JSON_SUFFIXES, check_table_format, decode_json, read_row
 from spikemesh.utils.files.text import find_bom_encoding
 
 Row = bytes | DataError
 """The text of a document, or the reason why a row has none."""
+
+GZIP_MAGIC = b"\x1f\x8b"
+ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
+PARQUET_MAGIC = b"PAR1"
+ARROW_STREAM_MAGIC = b"\xff\xff\xff\xff"
+"""The leading bytes that identify each format, regardless of the file name."""
 
 TEXT_SEGMENT_BYTES = 1 << 20
 MAX_LINE_REST_BYTES = 16 << 10
@@ -79,7 +77,7 @@ def iter_rows(file: RangeFile, name: str, offsets: range, column: str) -> Iterat
             yield from _iter_from_start(file, head, suffix, offsets, column)
         else:
             check_text(head)
-            if suffix not in JSON_PARSERS:
+            if suffix not in JSON_SUFFIXES:
                 yield from _iter_plain_text(file, offsets)
             elif suffix != ".json" or _has_json_lines(head):
                 yield from _iter_json_lines(_iter_lines_at(file, offsets), column)
@@ -189,7 +187,7 @@ def _iter_json_array(stream: IO[bytes], column: str) -> Iterator[Row]:
 
 def _read_text(row: object, column: str) -> Row:
     try:
-        return read_row(row, column, "a row").encode(errors="replace")
+        return read_row(row, column).encode(errors="replace")
     except DataError as error:
         return error
     except RecursionError:
@@ -212,17 +210,17 @@ def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, 
 
 def _iter_stream(source: IO[bytes], head: bytes, suffix: str, column: str) -> Iterator[Row]:
     if head.startswith(ARROW_STREAM_MAGIC):
-        batches = import_pyarrow("an Arrow file").ipc.open_stream(source)
+        batches = _import_pyarrow("an Arrow file").ipc.open_stream(source)
         yield from _iter_batch_rows(batches, column)
         return
     if head.startswith(GZIP_MAGIC):
         source = cast(IO[bytes], gzip.GzipFile(fileobj=source))
     elif head.startswith(ZSTD_MAGIC):
-        source = import_pyarrow("a .zst file").input_stream(source, compression="zstd")
+        source = _import_pyarrow("a .zst file").input_stream(source, compression="zstd")
     stream = io.BufferedReader(_Utf8Stream(source), SAMPLE_BYTES)
     head = stream.peek()
     check_text(head)
-    if suffix not in JSON_PARSERS:
+    if suffix not in JSON_SUFFIXES:
         while text := stream.read(TEXT_SEGMENT_BYTES):
             yield _check_passage(text + stream.readline(MAX_LINE_REST_BYTES))
     elif suffix != ".json" or _has_json_lines(head):
@@ -253,7 +251,7 @@ class _Utf8Stream(io.RawIOBase):
 
 
 def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]:
-    import_pyarrow("a Parquet file")
+    _import_pyarrow("a Parquet file")
     from pyarrow import parquet
 
     # Without `pre_buffer`, pyarrow reads a row group in blocks, and only as far as it is needed.
@@ -286,8 +284,16 @@ def _iter_batch_rows(batches: Iterable[Any], column: str) -> Iterator[Row]:
         batch.validate(full=True)
         if column not in batch.schema.names:
             for row in batch[:1].to_pylist():
-                read_row(row, column, "a row")  # This raises an error that suggests one of the other columns.
+                read_row(row, column)  # This raises an error that suggests one of the other columns.
             continue
         values = batch.column(column)
         for value in values.to_pylist():
             yield _read_text({column: decode_json(value, values.type)}, column)
+
+
+def _import_pyarrow(file_kind: str) -> Any:
+    try:
+        import pyarrow
+    except ModuleNotFoundError as error:
+        raise MissingPackage({"pyarrow": "text"}, f"reading {file_kind}") from error
+    return pyarrow

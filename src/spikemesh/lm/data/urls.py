@@ -11,16 +11,12 @@ from itertools import islice
 from urllib.parse import quote
 
 from spikemesh.errors import DataError, MissingPackage
-from spikemesh.lm.datasets.files import Retrier, read_file_size
-from spikemesh.lm.datasets.http import Client, FileTooShort
-from spikemesh.lm.datasets.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
+from spikemesh.lm.data.files import Retrier, read_file_size
+from spikemesh.lm.data.http import Client, FileTooShort
+from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
 
 NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 NUM_THREADS = 8
-
-
-def is_url(location: str) -> bool:
-    return location.startswith(("https://", "http://", "s3://"))
 
 
 def pin_urls(patterns: Sequence[str], retrier: Retrier) -> list[DataFile]:

@@ -22,17 +22,13 @@ from http.client import HTTPException, HTTPResponse
 from urllib.error import HTTPError, URLError
 from urllib.parse import urljoin, urlsplit
 
-from spikemesh.errors import DataError
-from spikemesh.lm.datasets.listing import is_plain_url
+from spikemesh.errors import DataError, DataUnavailable
+from spikemesh.lm.data.listing import is_plain_url
 
 TIMEOUT_S = 30.0
 MAX_REDIRECTS = 8
 REDIRECTS = (301, 302, 303, 307, 308)
 TEMPORARY_CLIENT_ERRORS = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-
-
-class Unavailable(DataError):
-    """A request has failed in a way that says nothing about the file, so it is worth repeating."""
 
 
 class Unreadable(DataError):
@@ -41,6 +37,14 @@ class Unreadable(DataError):
 
 class FileMissing(Unreadable):
     """A file cannot be had. Either it is gone, or the whole dataset is out of reach for now."""
+
+
+class PrivateAddress(FileMissing):
+    """A file is not on the public internet, and the user has not allowed that."""
+
+
+class Forbidden(FileMissing):
+    """A server sends a file only to users who have logged in."""
 
 
 class FileTooShort(Unreadable):
@@ -66,7 +70,7 @@ class Client:
         """Send a GET request, follow its redirects, and yield the successful response.
 
         Raises:
-            Unavailable: If the connection or the server fails, also while the response is read.
+            DataUnavailable: If the connection or the server fails, also while the response is read.
             Unreadable: If the server refuses the request, or if the address is not allowed.
         """
         try:
@@ -74,7 +78,7 @@ class Client:
                 yield response
         except (OSError, HTTPException) as error:
             reason = error.reason if isinstance(error, URLError) else error
-            raise Unavailable(f"the connection to {urlsplit(url).netloc} failed ({reason})") from error
+            raise DataUnavailable(f"the connection to {urlsplit(url).netloc} failed ({reason})") from error
         except UnicodeError:
             raise FileMissing(f"{url!r:.200} leads to an invalid host name") from None
 
@@ -88,9 +92,7 @@ class Client:
                 if error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                     raise FileTooShort("the file ends before the requested part") from None
                 if error.code not in REDIRECTS:
-                    is_temporary = error.code >= 500 or error.code in TEMPORARY_CLIENT_ERRORS
-                    problem = f"{request.host} answered with HTTP status {error.code}"
-                    raise (Unavailable if is_temporary else FileMissing)(problem) from None
+                    raise _explain_status(request.host, error.code) from None
                 try:
                     url = urljoin(url, error.headers.get("Location", ""))
                 except ValueError:
@@ -122,14 +124,25 @@ class Client:
         return opener
 
 
+def _explain_status(host: str, status: int) -> DataError:
+    problem = f"{host} answered with HTTP status {status}"
+    if status >= 500 or status in TEMPORARY_CLIENT_ERRORS:
+        return DataUnavailable(problem)
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        return Forbidden(problem)
+    return FileMissing(problem)
+
+
 def _check_public(url: str) -> None:
-    """Raise `FileMissing` unless `url` uses HTTPS, and all addresses of its host are on the public internet."""
+    """Raise `PrivateAddress` unless `url` uses HTTPS, and all addresses of its host are on the public internet."""
     parts = urlsplit(url)
-    hint = "If you trust the run's admin with the servers in your network, allow private addresses."
+    hint = "If you trust the run's admin with the servers in your network, allow them (--allow-private-addresses)."
     if parts.scheme != "https":
-        raise FileMissing(f"the dataset is at {parts.netloc}, which does not use HTTPS.", hint=hint)
+        raise PrivateAddress(f"the dataset is at {parts.netloc}, which does not use HTTPS.", hint=hint)
     for *_, socket_address in socket.getaddrinfo(parts.hostname, None, type=socket.SOCK_STREAM):
         address = ipaddress.ip_address(socket_address[0])
         address = getattr(address, "ipv4_mapped", None) or address
         if not address.is_global:
-            raise FileMissing(f"the dataset is at {parts.netloc}, which has the private address {address}.", hint=hint)
+            raise PrivateAddress(
+                f"the dataset is at {parts.netloc}, which has the private address {address}.", hint=hint
+            )

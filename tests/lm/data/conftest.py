@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.lm.datasets import files, formats, listing, stream
+from spikemesh.lm.data import files, formats, listing, stream
 from tests.support.dataset_server import DatasetServer, serve_dataset
 
 

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
-from spikemesh.lm.datasets import formats, listing, pieces
-from spikemesh.lm.datasets.files import RangeFile, Retrier
-from spikemesh.lm.datasets.listing import PIECE_BYTES, DataFile, PieceTable
+from spikemesh.lm.data import formats, listing, pieces
+from spikemesh.lm.data.files import RangeFile, Retrier
+from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
 from tests.support.datasets import (
     ENCODERS,
     find_numbers,

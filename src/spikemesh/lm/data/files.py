@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import IO, Any, TypeVar
 from urllib.parse import quote
 
-from spikemesh.errors import DataError
-from spikemesh.lm.datasets.http import Client, FileMissing, Unavailable, Unreadable
-from spikemesh.lm.datasets.listing import HASH_PIN, DataFile, Folder, Hub, Listing, Web
+from spikemesh.errors import DataError, DataUnavailable, MissingPackage
+from spikemesh.lm.data.http import Client, FileMissing, Forbidden, PrivateAddress, Unreadable
+from spikemesh.lm.data.listing import HASH_PIN, DataFile, Folder, Hub, Listing, Web
 from spikemesh.utils.files.os_errors import os_errors
 
 Result = TypeVar("Result")
@@ -28,6 +28,11 @@ Result = TypeVar("Result")
 FIRST_DELAY_S = 0.25
 MAX_DELAY_S = 30.0
 """The delay before a retry doubles with each failure, between these two."""
+
+MIN_OUTAGE_FAILURES = 6
+"""Fewer failures in a row pass within seconds, and are not worth telling the user."""
+MAX_INTERACTIVE_ATTEMPTS = 12
+"""These take about two minutes. If a third of all requests fail, one call in half a million gives up."""
 
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
@@ -48,16 +53,21 @@ class Stopped(Exception):
 
 @dataclass
 class Retrier:
-    """Repeats a call that raises `Unavailable`, with growing delays.
+    """Repeats a call that raises `DataUnavailable`, with growing delays.
 
     Attributes:
         max_attempts: After this many failures of one call, the error is raised. None retries for as long as it takes.
-        outage: The error while a call is being repeated, and None otherwise. Other threads may read it.
+        outage: The error while a call keeps failing, and None otherwise. Other threads may read it.
     """
 
     max_attempts: int | None = None
     outage: DataError | None = None
     _is_stopped: threading.Event = field(default_factory=threading.Event)
+
+    @classmethod
+    def for_waiting_user(cls) -> Retrier:
+        """Return a retrier for a command that should fail rather than hang."""
+        return cls(MAX_INTERACTIVE_ATTEMPTS)
 
     def call(self, function: Callable[[], Result]) -> Result:
         """Return the first result of `function`. Raise `Stopped` once `stop` has been called."""
@@ -67,11 +77,12 @@ class Retrier:
             while not self._is_stopped.is_set():
                 try:
                     return function()
-                except Unavailable as error:
+                except DataUnavailable as error:
                     num_attempts += 1
                     if num_attempts == self.max_attempts:
                         raise
-                    self.outage = error
+                    if num_attempts >= MIN_OUTAGE_FAILURES:
+                        self.outage = error
                 # The random factor keeps the workers of a run from all returning at the same moment.
                 self._is_stopped.wait(delay_s * random.uniform(0.5, 1.0))
                 delay_s = min(2 * delay_s, MAX_DELAY_S)
@@ -116,38 +127,73 @@ class RangeFile(io.RawIOBase):
         return True
 
 
+@dataclass(frozen=True, kw_only=True)
+class Permissions:
+    """What the user allows for reading a dataset that somebody else has chosen.
+
+    Attributes:
+        private_addresses: Whether files may come from private addresses, or over HTTP without encryption.
+        hub_repo: The repository for which the user's token may be sent to the Hub. With a token for any repository, a
+            run could have its workers train on their own private datasets.
+    """
+
+    private_addresses: bool = False
+    hub_repo: str = ""
+
+    @classmethod
+    def for_own(cls, listing: Listing) -> Permissions:
+        """Return the permissions for a dataset that the user has chosen."""
+        return cls(private_addresses=True, hub_repo=listing.origin.repo if isinstance(listing.origin, Hub) else "")
+
+
 class DatasetFiles:
     """Opens the files of a listing.
 
     Args:
         retrier: Decides for how long an outage is waited out.
-        allows_private: Whether files may come from private addresses, or over HTTP without encryption.
-        hub_token: The user's token for the Hub. Pass it only if the user has chosen this very repository, because a
-            run could otherwise have its workers train on their own private datasets.
 
     Attributes:
         num_read_bytes: The size of all ranges that were read.
     """
 
-    def __init__(
-        self, listing: Listing, retrier: Retrier, *, allows_private: bool = False, hub_token: str | None = None
-    ) -> None:
+    def __init__(self, listing: Listing, retrier: Retrier, permissions: Permissions) -> None:
         self.listing = listing
         self.retrier = retrier
         self.num_read_bytes = 0
-        hub_url = get_hub_url() if isinstance(listing.origin, Hub) else ""
-        self._client = Client(allows_private=allows_private, trusted_url=hub_url, token=hub_token)
+        hub_url = ""
+        token = None
+        if isinstance(listing.origin, Hub):
+            hub_url = get_hub_url()
+            if listing.origin.repo == permissions.hub_repo:
+                token = _read_hub_token()
+        self._client = Client(allows_private=permissions.private_addresses, trusted_url=hub_url, token=token)
+
+    def check_allowed(self) -> None:
+        """Ask for one byte, and raise `PrivateAddress` or `Forbidden` if the permissions do not suffice.
+
+        Other failures are ignored, once the retrier has given up, because they may be temporary.
+        """
+        try:
+            self.retrier.call(partial(self._read, self.listing.train[0], 0, 1))
+        except PrivateAddress:
+            raise
+        except Forbidden:
+            if isinstance(self.listing.origin, Hub):  # Other servers also answer in this way for a missing file.
+                raise
+        except DataError:
+            pass
 
     @contextmanager
-    def open(self, file: DataFile, scratch_folder: Path) -> Iterator[RangeFile]:
-        """Open a file. If it is pinned by its hash, download it into `scratch_folder` first.
+    def open(self, file: DataFile, scratch_folder: Path | None) -> Iterator[RangeFile]:
+        """Open a file. If it is pinned by its hash, download it into a temporary file first.
 
-        Opening and reading raise `Unreadable` if the file is gone or has changed, `Unavailable` if the retrier gives
+        Opening and reading raise `Unreadable` if the file is gone or has changed, `DataUnavailable` if the retrier gives
         up, and `Stopped` if it is stopped.
         """
         if not HASH_PIN.fullmatch(file.pin):
             yield RangeFile(partial(self._read_patiently, file), file.num_bytes)
             return
+        scratch_folder = scratch_folder or Path(tempfile.gettempdir())
         with os_errors("writing to", scratch_folder), tempfile.TemporaryFile(dir=scratch_folder) as copy:
             self._call_patiently(partial(self._download, file, copy))
             yield RangeFile(partial(_read_from, copy), file.num_bytes)
@@ -165,15 +211,15 @@ class DatasetFiles:
             nonlocal num_failures
             try:
                 return read()
-            except (FileMissing, Unavailable) as error:
+            except (FileMissing, DataUnavailable) as error:
                 num_failures += 1
                 is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
                 others = random.sample(self.listing.train, min(NUM_PROBES, len(self.listing.train)))
                 if not is_missing or not any(map(self._can_read, others)):
-                    raise Unavailable(error.problem, hint=error.hint) from error
+                    raise DataUnavailable(error.problem, hint=error.hint) from error
             try:
                 return read()  # An outage may have ended just now. If not, the file is gone.
-            except Unavailable as error:
+            except DataUnavailable as error:
                 raise FileMissing(error.problem) from error
 
         return self.retrier.call(attempt)
@@ -181,7 +227,7 @@ class DatasetFiles:
     def _can_read(self, file: DataFile) -> bool:
         try:
             self._read(file, 0, 1)
-        except (FileMissing, Unavailable):
+        except (FileMissing, DataUnavailable):
             return False
         except Unreadable:  # The file has changed, but its server works.
             return True
@@ -191,10 +237,20 @@ class DatasetFiles:
         match self.listing.origin:
             case Folder(path):
                 return _read_local(Path(path, file.name), offset, num_bytes)
+            case Web():
+                return self._request(file.name, file, offset, num_bytes)
             case Hub(repo, commit):
                 url = f"{get_hub_url()}/datasets/{repo}/resolve/{commit}/{quote(file.name)}"
-            case Web():
-                url = file.name
+                try:
+                    return self._request(url, file, offset, num_bytes)
+                except Forbidden as error:
+                    hint = (
+                        "Get access on the dataset's page, and log in with `hf auth login`. If you trust the run's "
+                        f"admin with this dataset, allow the use of your token (--hub-token-for {repo})."
+                    )
+                    raise Forbidden(f"the dataset {repo} needs a login: {error.problem}.", hint=hint) from error
+
+    def _request(self, url: str, file: DataFile, offset: int, num_bytes: int) -> bytes:
         last = offset + num_bytes - 1
         with self._client.get(url, {"Range": f"bytes={offset}-{last}"}) as response:
             # Every response is checked, because a file may be replaced between two requests.
@@ -224,6 +280,14 @@ class DatasetFiles:
                 raise Unreadable("changed since the run was created: it has another size")
             for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
                 yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
+
+
+def _read_hub_token() -> str | None:
+    try:
+        import huggingface_hub
+    except ModuleNotFoundError as error:
+        raise MissingPackage({"huggingface_hub": "text"}, "logging in to the Hugging Face Hub") from error
+    return huggingface_hub.get_token()
 
 
 def read_file_size(response: HTTPResponse) -> int | None:

@@ -25,6 +25,10 @@ from spikemesh.utils.files.hub import COMMIT, REPO_ID
 
 PIECE_BYTES = 8 << 20
 
+DEFAULT_COLUMN = "text"
+HELD_OUT_PERCENT = 5
+"""This much of a dataset is held out if it has no validation split."""
+
 MAX_FILES = 200_000
 MAX_DATASET_BYTES = 1 << 46
 """A worker keeps 4 bytes per piece in memory, which makes 34 MB for a dataset of this size (70 TB)."""
@@ -93,30 +97,22 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     train: Annotated[tuple[DataFile, ...], Meta(min_length=1, max_length=MAX_FILES)]
     validation: Annotated[tuple[DataFile, ...], Meta(max_length=MAX_FILES)] = ()
 
-
-def encode_listing(listing: Listing) -> bytes:
-    """Encode a listing for the other workers of a run. Raise `InvalidData` if they would refuse it."""
-    _check_shareable(listing)
-    data = msgspec.msgpack.encode(listing)
-    decode_listing(data)
-    return data
+    @property
+    def num_bytes(self) -> int:
+        """The size of the files to train on, as they are stored."""
+        return sum(file.num_bytes for file in self.train)
 
 
-def decode_listing(data: bytes) -> Listing:
-    """Decode a listing that somebody else has made.
+class Excluded(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The bytes `start` to `stop` of any document with this key (see `compute_key`), on which no worker may train."""
 
-    Raises:
-        InvalidData: If it is malformed, or if it names local files.
-    """
-    try:
-        listing = msgspec.msgpack.decode(data, type=Listing)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise InvalidData(f"the list of the dataset's files is malformed: {error}") from error
-    _check_shareable(listing)
-    return listing
+    key: Annotated[bytes, Meta(max_length=32)]
+    start: Annotated[int, Meta(ge=0)]
+    stop: Annotated[int, Meta(ge=0)]
 
 
-def _check_shareable(listing: Listing) -> None:
+def check_shareable(listing: Listing) -> None:
+    """Raise `InvalidData` unless a run may name these files. It must not name local ones, for example."""
     for problem in _find_problems(listing):
         raise InvalidData(f"the list of the dataset's files is invalid: {problem}")
 

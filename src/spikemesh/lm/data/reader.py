@@ -1,0 +1,248 @@
+"""Read the documents in the pieces of a dataset. Skip and count what is unusable, and hold some text out.
+
+What is held out depends on a document's content and not on its name or its piece, so that one copy of a text is not
+trained on while another is held out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from blake3 import blake3
+
+from spikemesh.errors import DataError, DataUnavailable, MissingPackage
+from spikemesh.lm.data.encoding import NotText
+from spikemesh.lm.data.files import DatasetFiles
+from spikemesh.lm.data.formats import iter_rows, widen_to_large_segments
+from spikemesh.lm.data.http import Unreadable
+from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
+
+MAX_UNSPLIT_BYTES = 64 << 10
+MIN_UNSPLIT_DOCUMENTS = 200
+"""A document is held out entirely or not at all if it is at most `MAX_UNSPLIT_BYTES`, and if this many of its size fit
+into the dataset. Any other has its end held out. Some text is then held out of even the smallest dataset."""
+
+KEY_PREFIX_BYTES = 4096
+
+MAX_PIECE_BYTES = 512 << 20
+MAX_PIECE_ROWS = 4_000_000
+"""A piece that decodes to more than this is cut off, so that a hostile file can fill neither disk nor memory."""
+
+MIN_JUDGED_FILES = 32
+MIN_JUDGED_PIECES = 8
+"""A dataset is given up only after this many files and pieces were tried, or else all of them."""
+MAX_LISTED_PROBLEMS = 8
+
+
+def compute_key(document: bytes) -> bytes:
+    """Identify a document by its start, so that it is still recognized after its owner has appended to it."""
+    return blake3(document[:KEY_PREFIX_BYTES]).digest(length=8)
+
+
+class Document(NamedTuple):
+    """A document, and the offset at which its held-out end starts. That may be 0, or the document's size."""
+
+    text: bytes
+    held_out_start: int
+
+    @property
+    def held_out(self) -> bytes:
+        return self.text[self.held_out_start :]
+
+
+@dataclass
+class Skipped:
+    """What could not be used of the pieces that were decoded so far.
+
+    Attributes:
+        num_rows: The number of skipped rows.
+        files: The reason for each file that was skipped, entirely or from some point on.
+        examples: The first few problems, by the name of the file.
+    """
+
+    num_rows: int = 0
+    files: dict[str, str] = field(default_factory=dict)
+    examples: dict[str, DataError] = field(default_factory=dict)
+
+    def add_example(self, name: str, error: DataError) -> None:
+        # Files that are not text need no action, so they leave room for the problems that do.
+        limit = MAX_LISTED_PROBLEMS // 2 if isinstance(error, NotText) else MAX_LISTED_PROBLEMS
+        if len(self.examples) < limit:
+            # A copy has no traceback, which would keep the rows of its frames in memory.
+            self.examples.setdefault(name, type(error)(error.problem, hint=error.hint))
+
+    @property
+    def example(self) -> tuple[str, DataError] | None:
+        """The most telling problem, and the name of its file. Other threads may read it."""
+        return min(self.examples.copy().items(), key=lambda item: isinstance(item[1], NotText), default=None)
+
+    def describe(self) -> dict[str, str]:
+        """Return the reason for each skipped file, and for some of those in which only rows were skipped."""
+        reasons = {name: f"in part: {error.problem}" for name, error in self.examples.items()}
+        return reasons | self.files
+
+    def explain(self, problem: str) -> DataError:
+        """Return an error that states `problem`, and its most telling example."""
+        if self.example is None:
+            return DataError(f"{problem}: its rows are empty.", hint="Select another column (--column).")
+        name, error = self.example
+        return DataError(f"{problem}, such as {name}: {error.problem}", hint=error.hint)
+
+
+@dataclass
+class _Usability:
+    """Estimates how much of a dataset is usable, from the parts of files that were tried.
+
+    A file that cannot be read fails in each of its parts, but only some parts of a compressed file have rows. One
+    common ratio would thus overrate the missing files.
+    """
+
+    num_tried_bytes: int = 0
+    num_unreadable_bytes: int = 0
+    num_judged_bytes: int = 0
+    """The size of the parts that had rows."""
+    num_good_bytes: float = 0.0
+
+    def add_rows(self, part_bytes: int, num_rows: int, num_good_rows: int) -> None:
+        self.num_tried_bytes += part_bytes
+        if num_rows:
+            self.num_judged_bytes += part_bytes
+            self.num_good_bytes += part_bytes * num_good_rows / num_rows
+
+    def add_unreadable(self, part_bytes: int) -> None:
+        self.num_tried_bytes += part_bytes
+        self.num_unreadable_bytes += part_bytes
+
+    @property
+    def fraction(self) -> float:
+        readable_fraction = 1 - self.num_unreadable_bytes / max(1, self.num_tried_bytes)
+        good_fraction = self.num_good_bytes / self.num_judged_bytes if self.num_judged_bytes else 1.0
+        return readable_fraction * good_fraction
+
+
+class PieceReader:
+    """Decodes the pieces of a dataset. Only one thread may use it at a time.
+
+    Args:
+        is_validation: Whether to read the dataset's validation split instead of the training files.
+        excluded: The text of the run's validation set. A worker's own dataset may have it anywhere.
+        scratch_folder: Where to download files that are pinned by their hash. None is the system's temporary folder.
+
+    Attributes:
+        table: The pieces.
+        skipped: What was skipped since this object was created.
+    """
+
+    def __init__(
+        self,
+        files: DatasetFiles,
+        *,
+        is_validation: bool = False,
+        excluded: Iterable[Excluded] = (),
+        scratch_folder: Path | None = None,
+    ) -> None:
+        self.files = files
+        self.table = PieceTable(files.listing.validation if is_validation else files.listing.train)
+        self.excluded = {passage.key: passage for passage in excluded}
+        self.skipped = Skipped()
+        self._is_validation = is_validation
+        self._scratch_folder = scratch_folder
+        self._usability = _Usability()
+        self._tried_files = set[DataFile]()
+        self._tried_pieces = set[int]()
+
+    @property
+    def num_unreadable_bytes(self) -> int:
+        """The size of the parts of files that were missing or had changed."""
+        return self._usability.num_unreadable_bytes
+
+    def iter_documents(self, index: int) -> Iterator[Document]:
+        """Yield the documents of a piece, up to its limits. Bad rows and files are skipped.
+
+        Raises:
+            DataUnavailable: If the retrier gives up on an outage.
+        """
+        self._tried_pieces.add(index)
+        num_bytes = 0
+        num_rows = 0
+        for part in self.table[index]:
+            for text in self.iter_texts(part):
+                num_bytes += len(text)
+                num_rows += 1
+                if num_bytes > MAX_PIECE_BYTES or num_rows > MAX_PIECE_ROWS:
+                    self._skip_file(part.file, DataError("it decodes to too much at once; split it into smaller files"))
+                    return
+                if text:
+                    yield Document(text, self._find_held_out_start(text))
+
+    def get_training_text(self, document: Document) -> list[bytes]:
+        """Return the parts of a document that are neither held out nor excluded. None of them is empty."""
+        text = document.text[: document.held_out_start]
+        passage = self.excluded.get(compute_key(document.text))
+        parts = [text] if passage is None else [text[: passage.start], text[passage.stop :]]
+        return [part for part in parts if part]
+
+    def count_cached_piece(self, num_documents: int) -> None:
+        """Count a piece as usable that was decoded before this object was created."""
+        self._usability.add_rows(self.table.num_bytes // len(self.table), num_documents, num_documents)
+
+    def check_mostly_usable(self) -> None:
+        """Raise `DataError` if enough of the dataset has been tried to say that most of it is unusable."""
+        has_enough_files = len(self._tried_files) >= min(MIN_JUDGED_FILES, len(self.table.files))
+        has_enough_pieces = len(self._tried_pieces) >= min(MIN_JUDGED_PIECES, len(self.table))
+        if has_enough_files and has_enough_pieces and self._usability.fraction < 0.5:
+            raise self.skipped.explain("cannot use most of the dataset")
+
+    def explain_emptiness(self) -> DataError:
+        """Return the error for a dataset in which no piece has any text."""
+        return self.skipped.explain("the dataset has no usable text")
+
+    def _find_held_out_start(self, text: bytes) -> int:
+        if self._is_validation:
+            return 0
+        if self.files.listing.validation:
+            return len(text)
+        if len(text) > min(MAX_UNSPLIT_BYTES, self.table.num_bytes // MIN_UNSPLIT_DOCUMENTS):
+            return len(text) * (100 - HELD_OUT_PERCENT) // 100
+        percentile = int.from_bytes(blake3(text).digest(length=8)) % 100
+        return 0 if percentile < HELD_OUT_PERCENT else len(text)
+
+    def iter_texts(self, part: FilePart) -> Iterator[bytes]:
+        """Yield the text of each row in a part of a file, which is empty for a bad row. Count what is skipped."""
+        file, offsets = part
+        self._tried_files.add(file)
+        if HASH_PIN.fullmatch(file.pin):  # Each piece that opens such a file downloads all of it.
+            offsets = widen_to_large_segments(offsets, file.num_bytes)
+        if not offsets:
+            return
+        num_rows = 0
+        num_good_rows = 0
+        try:
+            with self.files.open(file, self._scratch_folder) as opened:
+                for row in iter_rows(opened, file.path, offsets, self.files.listing.column):
+                    if isinstance(row, DataError):
+                        self.skipped.num_rows += 1
+                        self.skipped.add_example(file.name, row)
+                    text = row if isinstance(row, bytes) else b""
+                    num_rows += 1
+                    num_good_rows += bool(text)
+                    yield text
+        except DataUnavailable:
+            raise
+        except Unreadable as error:
+            self._skip_file(file, error)
+            self._usability.add_unreadable(len(offsets))
+            return
+        except (DataError, MissingPackage) as error:
+            self._skip_file(file, error if isinstance(error, DataError) else DataError(error.problem))
+            if isinstance(error, NotText) and isinstance(self.files.listing.origin, Folder):
+                return  # A user's folder may also hold images and the like, which were never meant as text.
+            num_rows += 1
+        self._usability.add_rows(len(offsets), num_rows, num_good_rows)
+
+    def _skip_file(self, file: DataFile, reason: DataError) -> None:
+        self.skipped.files[file.name] = reason.problem
+        self.skipped.add_example(file.name, reason)

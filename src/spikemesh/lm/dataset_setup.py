@@ -1,0 +1,171 @@
+"""Turn a sample of the founder's dataset into the dataset of a new run, and tell users what is wrong with theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from blake3 import blake3
+
+from spikemesh.lm.data import Corpus, TokenizedText, take_spaced_pieces
+from spikemesh.lm.data.documents import find_spaced_slices
+from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.formats import MAX_SEGMENT_BYTES
+from spikemesh.lm.data.http import Forbidden, PrivateAddress
+from spikemesh.lm.data.listing import Excluded, Folder, Listing
+from spikemesh.lm.data.reader import compute_key
+from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
+from spikemesh.notices import Code, Notice
+from spikemesh.run.config.node_config import encode_path
+from spikemesh.run.folder import VALIDATION
+from spikemesh.utils.units import format_bytes, format_count
+
+VALIDATION_PASSAGES = 64
+PASSAGE_BYTES = 1024
+"""The validation set is this small so that a sealer can score even a large model on its CPU."""
+
+SMALL_DATASET_BYTES = 100_000
+MAX_LISTED = 5
+"""The most names, and the most reasons for skipping, that a message lists."""
+
+MIN_BYTES_PER_TOKEN = 1.3
+"""Warn below this. Text in the language of a tokenizer has more than 2 bytes per token, and another script has 1."""
+MIN_JUDGED_MERGES = 200
+"""A tokenizer with fewer merges has short tokens on any text, so these say nothing about a worker's text."""
+
+UNSPLITTABLE_SUFFIXES = (".gz", ".zst", ".zstd", ".arrow")
+
+
+class NewDataset(NamedTuple):
+    """The value of `Genesis.dataset`, and the files that go with it into the founder's folder, by name."""
+
+    description: bytes = b""
+    files: Mapping[str, bytes] = {}
+
+
+def make_run_dataset(corpus: Corpus, *, is_standard_library: bool = False) -> NewDataset:
+    """Choose the validation set among the held-out text of `corpus`, and describe the dataset for a new run."""
+    held_out = corpus.held_out_text
+    passages = take_spaced_pieces(held_out, num_pieces=VALIDATION_PASSAGES, piece_bytes=PASSAGE_BYTES)
+    ends = np.cumsum([len(document) for document in held_out.documents])
+    excluded = dict[int, Excluded]()
+    for part in find_spaced_slices(len(held_out), VALIDATION_PASSAGES, PASSAGE_BYTES):
+        first, last = np.searchsorted(ends, [part.start, part.stop - 1], side="right").tolist()
+        for index, document in enumerate(corpus.held_out[first : last + 1], first):
+            excluded[index] = Excluded(compute_key(document.text), document.held_out_start, len(document.text))
+
+    file = encode_validation_set(passages)
+    validation_hash = blake3(file).digest() if passages else b""
+    if isinstance(corpus.listing.origin, Folder) and not is_standard_library:
+        private = RunDataset(validation_hash=validation_hash, excluded=tuple(excluded.values()))
+        return NewDataset(encode_run_dataset(private), {VALIDATION: file})
+    public = RunDataset(
+        source=STANDARD_LIBRARY if is_standard_library else corpus.listing,
+        num_text_bytes=corpus.num_dataset_bytes,
+        validation=tuple(passages),
+        validation_hash=validation_hash,
+        excluded=tuple(excluded.values()),
+    )
+    return NewDataset(encode_run_dataset(public))
+
+
+def choose_founder_options(location: str | Path, listing: Listing) -> dict[str, object]:
+    """Return the options with which a new run's first node reads the dataset at `location`, which the run was made of.
+
+    For a public dataset, these are the permissions that every worker needs. Finding them takes a few requests.
+    """
+    if isinstance(listing.origin, Folder):
+        if Path(location).absolute().is_relative_to("/dev"):  # A file such as /dev/stdin cannot be read again.
+            return {}
+        return {"data": encode_path(Path(location)), "column": listing.column}
+    permissions = Permissions()
+    options = dict[str, object]()
+    while True:
+        try:
+            DatasetFiles(listing, Retrier.for_waiting_user(), permissions).check_allowed()
+        except PrivateAddress:
+            permissions = Permissions(private_addresses=True, hub_repo=permissions.hub_repo)
+            options["allow-private-addresses"] = True
+        except Forbidden:
+            if permissions.hub_repo:
+                raise
+            hub_repo = Permissions.for_own(listing).hub_repo
+            permissions = Permissions(private_addresses=permissions.private_addresses, hub_repo=hub_repo)
+            options["hub-token-for"] = hub_repo
+        else:
+            return options
+
+
+def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> Iterator[Notice]:
+    """Yield what will trouble the workers of a new run. `options` is the result of `choose_founder_options`."""
+    if isinstance(listing.origin, Folder):
+        return
+    if "allow-private-addresses" in options:
+        text = "the dataset is at a private address or does not use HTTPS, so workers will refuse it"
+        hint = "Tell them to allow it (--allow-private-addresses), or create a run with a public dataset."
+        yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
+    if "hub-token-for" in options:
+        text = "the dataset needs a login, so each worker needs access to it. The run's validation set quotes it"
+        hint = f"Tell the workers to allow the use of their tokens (--hub-token-for {options['hub-token-for']})."
+        yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
+    unsplittable = [file for file in listing.train if file.path.lower().endswith(UNSPLITTABLE_SUFFIXES)]
+    largest = max((file.num_bytes for file in unsplittable), default=0)
+    if largest > MAX_SEGMENT_BYTES:
+        yield Notice.warning(
+            Code.DATASET_HARD_TO_STREAM,
+            f"the dataset has files of up to {format_bytes(largest)} that can be read only from their start. A worker "
+            "may download a whole file before its first step, and will download some parts several times",
+            hint="If the dataset also exists as Parquet, create the run with that.",
+        )
+
+
+def describe_corpus(corpus: Corpus) -> Notice:
+    """Return the event that gives a dataset's size, and examples of the files that were skipped."""
+    reasons: dict[str, list[str]] = {}
+    for name, reason in corpus.skipped.items():
+        reasons.setdefault(reason, []).append(sanitize_name(name))
+    skipped = {reason: names[:MAX_LISTED] for reason, names in islice(reasons.items(), MAX_LISTED)}
+    listing = corpus.listing
+    files = f"{format_count(len(listing.train), 'file')} of {format_bytes(listing.num_bytes)}"
+    lines = [f"data   about {format_bytes(corpus.num_dataset_bytes)} of text in {files}"]
+    if listing.validation:
+        lines.append("       The held-out text is the dataset's validation split.")
+    if skipped:
+        lines.append(f"       files skipped: {len(corpus.skipped)}, such as")
+    lines += [f"       {', '.join(names)}: {reason}" for reason, names in skipped.items()]
+    hint = ""
+    if corpus.num_dataset_bytes < SMALL_DATASET_BYTES:
+        lines.append("       This dataset is small, so the model will soon memorize it.")
+        hint = "Pass more text (--data)."
+    return Notice.info(
+        Code.DATASET_LOADED,
+        lines,
+        hint=hint,
+        num_bytes=corpus.num_dataset_bytes,
+        num_files=len(listing.train),
+        num_skipped=len(corpus.skipped),
+        skipped=skipped,
+        has_validation_split=bool(listing.validation),
+    )
+
+
+def describe_tokens(text: TokenizedText) -> Notice:
+    """Return the event that gives the bytes per token of a worker's text. It warns if the tokenizer does not fit."""
+    bytes_per_token = text.bytes_per_token
+    summary = f"this text has {bytes_per_token:.2f} bytes per token"
+    if bytes_per_token >= MIN_BYTES_PER_TOKEN or len(text.tokenizer.merges) < MIN_JUDGED_MERGES:
+        return Notice.info(Code.TOKENS_MEASURED, summary, bytes_per_token=bytes_per_token)
+    return Notice.warning(
+        Code.TOKENIZER_UNSUITED,
+        f"{summary}, because the run's tokenizer was learned on a different kind of text. Each step will read little",
+        hint="Train on text like the run's (--data), or create a run with `spikemesh init`, without --from.",
+        bytes_per_token=bytes_per_token,
+    )
+
+
+def sanitize_name(name: str) -> str:
+    """Replace the bytes of a file's name that are not valid UTF-8."""
+    return name.encode(errors="surrogateescape").decode(errors="replace")

@@ -1,0 +1,283 @@
+"""Choose the dataset that a worker trains on, open it in the node's folder, and report on reading it.
+
+A worker trains on its own dataset (`--data`) if it has one, and otherwise on the run's. The run's is trusted less: it
+may be at a private address, or use the user's token for the Hub, only if the node's options allow that.
+
+A node saves a *fingerprint* of its own local dataset, so that it does not silently train on other files that have
+appeared at the same path after a restart. People append to their files and correct them, so a file counts as unchanged
+as long as its first bytes are unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from blake3 import blake3
+
+from spikemesh.diloco.rounds.worker import ReaderStatus
+from spikemesh.errors import DataError, StoreError, join_sentences
+from spikemesh.lm.data import Corpus, take_spaced_pieces
+from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.listing import Folder, Listing
+from spikemesh.lm.data.local import list_standard_library
+from spikemesh.lm.data.pieces import MAX_CACHE_BYTES, PieceCache
+from spikemesh.lm.data.reader import PieceReader
+from spikemesh.lm.data.stream import Position
+from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.dataset_setup import describe_corpus, sanitize_name
+from spikemesh.notices import Code, Notice
+from spikemesh.run.backups import read_with_backup, write_with_backup
+from spikemesh.run.config.node_config import NodeConfig, decode_dataset
+from spikemesh.run.folder import DATA_CACHE, DATASET, POSITION, RunFolder
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.units import format_bytes, format_count
+
+MIN_TEXT_BYTES = 1000
+"""The size of the smallest usable dataset, enough for a few training sequences."""
+
+HELD_OUT_PASSAGES = 64
+HELD_OUT_PASSAGE_BYTES = 8192
+
+MAX_FINGERPRINT_FILES = 256
+PREFIX_BYTES = 4096
+
+MIN_REPORTED_WAIT_S = 10.0
+"""Decoding the first pieces takes a few seconds, which is not worth a warning."""
+
+KEEPS_DATASET = "This node is set to train on that dataset and will not use another."
+DATASET_HINT = "Restore the dataset, or pass a new one (--data)."
+
+
+class Prefix(NamedTuple):
+    """The number of a file's first bytes that were hashed, and their hash."""
+
+    num_bytes: int
+    digest: str
+
+
+class SavedDataset(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of `dataset.json`, which describes a node's own dataset.
+
+    Attributes:
+        data: The value of `NodeConfig.data`.
+        prefixes: The fingerprint of a local dataset, by the name of the file.
+        listing: The files of a remote dataset. With this and the next two, a node can start during an outage.
+    """
+
+    data: str
+    prefixes: dict[str, Prefix] = {}
+    listing: Listing | None = None
+    num_bytes: int = 1
+    held_out: tuple[bytes, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerDataset:
+    """The dataset that a worker trains on.
+
+    Attributes:
+        num_bytes: The estimated size of its text.
+        held_out: Passages on which the worker measures losses. There may be none.
+        saved: What to save in the node's folder, if the dataset is the worker's own.
+        summary: What was found in the worker's own dataset, if it has just been sampled.
+    """
+
+    name: str
+    listing: Listing
+    permissions: Permissions
+    num_bytes: int
+    held_out: tuple[bytes, ...]
+    saved: SavedDataset | None = None
+    summary: Notice | None = None
+
+    @property
+    def is_remote(self) -> bool:
+        return not isinstance(self.listing.origin, Folder)
+
+    def open_files(self, retrier: Retrier) -> DatasetFiles:
+        return DatasetFiles(self.listing, retrier, self.permissions)
+
+    def describe(self, bytes_per_token: float) -> Notice:
+        """Return the event that says what the worker trains on, and what it will download."""
+        lines = [f"training on {self.name}, which has about {format_bytes(self.num_bytes)} of text"]
+        download_bytes = 0
+        if self.is_remote:
+            download_bytes = round(1e6 * bytes_per_token * self.listing.num_bytes / self.num_bytes)
+            files = f"{format_count(len(self.listing.train), 'file')} ({format_bytes(self.listing.num_bytes)})"
+            cache = format_bytes(min(MAX_CACHE_BYTES, self.num_bytes))
+            lines.append(f"of its {files}, this node downloads only the parts that it trains on")
+            lines.append(f"that is about {format_bytes(download_bytes)} per million tokens, and it keeps up to {cache}")
+        return Notice.info(
+            Code.TRAINING_STARTED,
+            lines,
+            data=self.name,
+            num_bytes=self.num_bytes,
+            download_bytes_per_million_tokens=download_bytes,
+        )
+
+
+def get_run_dataset(genesis: Genesis, config: NodeConfig) -> WorkerDataset:
+    """Return the dataset that a run names, without reading it. Raise `DataError` if each worker must bring its own."""
+    dataset = read_run_dataset(genesis)
+    if dataset.source is None:
+        raise DataError(
+            f"the run {genesis.name!r} does not include a dataset, so each worker brings its own.",
+            hint="Ask the run's admin which text suits it, and pass that (--data), or only store and forward "
+            "the updates of others (--no-train).",
+        )
+    return WorkerDataset(
+        name=dataset.name,
+        listing=dataset.source if isinstance(dataset.source, Listing) else list_standard_library(),
+        permissions=Permissions(private_addresses=config.allow_private_addresses, hub_repo=config.hub_token_for),
+        num_bytes=dataset.num_text_bytes,
+        held_out=dataset.validation,
+    )
+
+
+def load_own_dataset(
+    folder: RunFolder, config: NodeConfig, *, is_explicit: bool, progress: Progress = SILENT
+) -> WorkerDataset:
+    """List and sample the dataset that the node's options name. This writes nothing.
+
+    Args:
+        is_explicit: Whether the user has passed the dataset at this start. Otherwise it comes from the saved options,
+            and must still be the one that the node last trained on.
+
+    Raises:
+        DataError: If the dataset is unusable or too small, or is a different one than before.
+    """
+    location = decode_dataset(config.data)
+    saved = None if is_explicit else _read_saved_dataset(folder)
+    if saved is not None and saved.data != config.data:
+        saved = None
+    if saved is not None and saved.listing is not None and saved.listing.column == config.column:
+        return _make_own_dataset(saved.listing, saved.num_bytes, saved.held_out, saved)
+
+    try:
+        corpus = Corpus.load(location, column=config.column, progress=progress)
+    except DataError as error:
+        if is_explicit:
+            raise
+        problem = join_sentences(error.problem, KEEPS_DATASET)
+        raise DataError(problem, hint=join_sentences(error.hint, DATASET_HINT)) from error
+    check_enough_text(corpus)
+    listing = corpus.listing
+    num_bytes = corpus.num_dataset_bytes
+    text = corpus.held_out_text
+    held_out = tuple(take_spaced_pieces(text, num_pieces=HELD_OUT_PASSAGES, piece_bytes=HELD_OUT_PASSAGE_BYTES))
+    if isinstance(listing.origin, Folder):
+        paths = {sanitize_name(file.name): Path(listing.origin.path, file.name) for file in listing.train}
+        if saved is not None and not _matches_fingerprint(paths, saved.prefixes):
+            raise DataError(f"{location} now holds a different dataset than before. {KEEPS_DATASET}", hint=DATASET_HINT)
+        sampled = list(paths)[:: math.ceil(len(paths) / MAX_FINGERPRINT_FILES)]
+        saved = SavedDataset(data=config.data, prefixes={name: _hash_prefix(paths[name]) for name in sampled})
+    else:
+        saved = SavedDataset(data=config.data, listing=listing, num_bytes=num_bytes, held_out=held_out)
+    return _make_own_dataset(listing, num_bytes, held_out, saved, describe_corpus(corpus))
+
+
+def check_enough_text(corpus: Corpus) -> None:
+    """Raise `DataError` if a dataset is too small to train on."""
+    if len(corpus.train_text) < MIN_TEXT_BYTES:
+        raise DataError(
+            f"expected at least {MIN_TEXT_BYTES} bytes of text to train on, got {len(corpus.train_text)}.",
+            hint="Pass more (--data).",
+        )
+
+
+def _make_own_dataset(
+    listing: Listing, num_bytes: int, held_out: tuple[bytes, ...], saved: SavedDataset, summary: Notice | None = None
+) -> WorkerDataset:
+    return WorkerDataset(
+        name=saved.data,
+        listing=listing,
+        permissions=Permissions.for_own(listing),
+        num_bytes=num_bytes,
+        held_out=held_out,
+        saved=saved,
+        summary=summary,
+    )
+
+
+def _read_saved_dataset(folder: RunFolder) -> SavedDataset | None:
+    with contextlib.suppress(StoreError, msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(read_with_backup(folder.path / DATASET) or b"", type=SavedDataset)
+    return None
+
+
+def _matches_fingerprint(paths: dict[str, Path], prefixes: dict[str, Prefix]) -> bool:
+    """Return whether at least half of the files in a fingerprint still begin as they did."""
+    present = [name for name in prefixes if name in paths]
+    num_unchanged = sum(_hash_prefix(paths[name], prefixes[name].num_bytes) == prefixes[name] for name in present)
+    return 2 * num_unchanged >= len(prefixes)
+
+
+def _hash_prefix(path: Path, max_bytes: int = PREFIX_BYTES) -> Prefix:
+    prefix = b""
+    with contextlib.suppress(OSError), path.open("rb") as file:  # The reader reports a file that is unreadable.
+        prefix = file.read(max_bytes)
+    return Prefix(len(prefix), blake3(prefix).hexdigest(length=16))
+
+
+class OpenDataset:
+    """A worker's dataset, with its cache and its position in the node's folder.
+
+    Attributes:
+        pieces: The text, without the run's validation set. Loading a piece waits out any outage, until `close`.
+    """
+
+    def __init__(self, dataset: WorkerDataset, genesis: Genesis, folder: RunFolder) -> None:
+        if dataset.saved is not None:
+            write_with_backup(folder.path / DATASET, msgspec.json.encode(dataset.saved))
+        self._dataset = dataset
+        self._position_path = folder.path / POSITION
+        self._files = dataset.open_files(Retrier())
+        cache = folder.path / DATA_CACHE
+        reader = PieceReader(self._files, excluded=read_run_dataset(genesis).excluded, scratch_folder=cache)
+        self.pieces = PieceCache(reader, cache)
+
+    def read_position(self) -> Position | None:
+        """Return the saved position, or None if it is missing or damaged."""
+        with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+            return msgspec.json.decode(self._position_path.read_bytes(), type=Position)
+        return None
+
+    def save_position(self, position: Position) -> None:
+        write_file_atomic(self._position_path, msgspec.json.encode(position))
+
+    def close(self) -> None:
+        """End a download that is being retried."""
+        self._files.retrier.stop()
+
+    def get_status(self, wait_s: float) -> ReaderStatus:
+        """Return the reader's state, given for how long the trainer has been waiting for it. Any thread may call it."""
+        outage = self._files.retrier.outage
+        notices = list(self._describe_skipped())
+        if outage is not None:
+            text = f"cannot read {self._dataset.name}: {outage.problem}"
+            hint = join_sentences(outage.hint, "The node keeps trying, and trains on what it has.")
+            notices.append(Notice.warning(Code.DATASET_UNREACHABLE, text, hint=hint, reason=outage.problem))
+        wait_reason = None
+        if wait_s >= MIN_REPORTED_WAIT_S:
+            text = "training is paused until more of the dataset has been read"
+            wait_reason = Notice.warning(Code.PAUSED_FOR_DATA, text)
+        num_downloaded_bytes = self._files.num_read_bytes if self._dataset.is_remote else 0
+        return ReaderStatus(wait_reason, tuple(notices), num_downloaded_bytes)
+
+    def _describe_skipped(self) -> Iterator[Notice]:
+        skipped = self.pieces.reader.skipped
+        if skipped.example is None:
+            return
+        name, error = skipped.example
+        num_files = len(skipped.files)
+        counts = f"{format_count(skipped.num_rows, 'row')} and {format_count(num_files, 'file')}"
+        text = f"skipped {counts} of the dataset, such as in {sanitize_name(name)}: {error.problem}"
+        yield Notice.info(Code.DATA_SKIPPED, text, num_rows=skipped.num_rows, num_files=num_files)
