@@ -23,7 +23,7 @@ from benchmarks.model.quality_parts.corpora import Books, Code, WikiText
 from benchmarks.model.quality_parts.recipes import SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer, score_in_windows
 from spikemesh.lm.data import TokenizedText
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.tokenizer import END_OF_TEXT

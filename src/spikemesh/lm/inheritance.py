@@ -105,7 +105,7 @@ def inherit_options(
 
 
 def load_inherited_corpus(source: Path, data: str, column: str, progress: Progress) -> Corpus:
-    """Sample the own dataset of the node in `source`. `data` is its saved option. Raise `DataError` if it is unusable."""
+    """Sample the own dataset of the node in `source`. `data` is its saved option."""
     try:
         return Corpus.load(decode_dataset(data), column=column, progress=progress)
     except DataError as error:

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences, take_spaced_sequences
 from spikemesh.lm.data.batches import INTERLEAVE_STEPS, sample_tbptt_batch
-from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import ConcatenatedText, FileSlice, Source
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
 from tests.support.tokenizer import TOKENIZER

@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import DataError, StoreError
 from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.data.corpus import MAX_UNSPLIT_BYTES
-from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import ConcatenatedText, FileSlice
 from tests.support.tokenizer import TOKENIZER
 

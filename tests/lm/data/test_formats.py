@@ -13,10 +13,10 @@ import pandas
 import pyarrow as pa
 import pytest
 from pyarrow import ipc, parquet
+from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data import Corpus, DocumentStream, hub
-from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.dataset import describe_dataset
 from spikemesh.run.config.node_config import NodeConfig, decode_path, make_dataset_options
 

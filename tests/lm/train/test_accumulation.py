@@ -12,8 +12,8 @@ import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS
 from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.layers import compiled
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
+from spikemesh.lm.data.discovery import Document
 
 from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
-from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss

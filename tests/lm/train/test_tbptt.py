@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, evaluate_loss

@@ -21,13 +21,13 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from spikemesh.lm.data.discovery import Document
 
 import spikemesh.lm.create
 import spikemesh.lm.inference
 import spikemesh.run.create
 from spikemesh.errors import InsufficientMemory
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.data.discovery import Document
 from spikemesh.lm.inference import sample
 from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset

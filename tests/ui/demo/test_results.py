@@ -6,10 +6,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.data.discovery import Document
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.baselines import Baseline, Baselines
 from spikemesh.ui.demo.results import Results, WorkerResult, describe_results, evaluate_demo

@@ -187,8 +187,8 @@ class DatasetFiles:
     def open(self, file: DataFile, scratch_folder: Path | None) -> Iterator[RangeFile]:
         """Open a file. If it is pinned by its hash, download it into a temporary file first.
 
-        Opening and reading raise `Unreadable` if the file is gone or has changed, `DataUnavailable` if the retrier gives
-        up, and `Stopped` if it is stopped.
+        Opening and reading raise `Unreadable` if the file is gone or has changed, `DataUnavailable` if the retrier
+        gives up, and `Stopped` if it is stopped.
         """
         if not HASH_PIN.fullmatch(file.pin):
             yield RangeFile(partial(self._read_patiently, file), file.num_bytes)

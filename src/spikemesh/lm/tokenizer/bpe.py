@@ -67,7 +67,7 @@ class Tokenizer:
         self.merge_order = np.argsort(self.packed_merges).astype(np.uint32)
         """The `order` of the C runtime's `sm_tokenizer`."""
         self.token_sizes = np.zeros(MAX_VOCAB_SIZE, np.uint8)
-        """The bytes of each token. A model may have more rows than its tokenizer has tokens, and those IDs have none."""
+        """The bytes of each token. A model may have further IDs, which have none."""
         self.token_sizes[: len(self)] = [len(token) for token in self.token_bytes]
 
     def __len__(self) -> int:

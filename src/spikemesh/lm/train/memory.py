@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEY_GROUPS, NUM_KEYS
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.layout import ModelLayout, Role

@@ -191,9 +191,7 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
         try:
             check_option(name, value)
         except ValueError as error:
-            may_hold_secret = name in ("bucket", "relay", "data", "eval-data") and any(
-                mark in str(value) for mark in "@?"
-            )
+            may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
             raise ValueError(f"{entry}: {error}") from error
     return dict(options)
