@@ -24,6 +24,7 @@ from spikemesh.diloco.rounds.worker import ReaderStatus
 from spikemesh.errors import DataError, StoreError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_pieces
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.formats import check_packages
 from spikemesh.lm.data.listing import Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.data.pieces import MAX_CACHE_BYTES, PieceCache
@@ -133,9 +134,11 @@ def get_run_dataset(genesis: Genesis, config: NodeConfig) -> WorkerDataset:
             hint="Ask the run's admin which text suits it, and pass that (--data), or only store and forward "
             "the updates of others (--no-train).",
         )
+    listing = dataset.source if isinstance(dataset.source, Listing) else list_standard_library()
+    check_packages(file.path for file in listing.train)
     return WorkerDataset(
         name=dataset.name,
-        listing=dataset.source if isinstance(dataset.source, Listing) else list_standard_library(),
+        listing=listing,
         permissions=Permissions(private_addresses=config.allow_private_addresses, hub_repo=config.hub_token_for),
         num_bytes=dataset.num_text_bytes,
         held_out=dataset.validation,

@@ -19,6 +19,7 @@ import io
 import json
 import math
 from collections.abc import Iterable, Iterator
+from importlib.util import find_spec
 from itertools import chain, islice
 from typing import IO, Any, cast
 
@@ -37,6 +38,8 @@ ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 PARQUET_MAGIC = b"PAR1"
 ARROW_STREAM_MAGIC = b"\xff\xff\xff\xff"
 """The leading bytes that identify each format, regardless of the file name."""
+
+PYARROW_SUFFIXES = (".parquet", ".arrow", ".zst", ".zstd")
 
 TEXT_SEGMENT_BYTES = 1 << 20
 MAX_LINE_REST_BYTES = 16 << 10
@@ -289,6 +292,12 @@ def _iter_batch_rows(batches: Iterable[Any], column: str) -> Iterator[Row]:
         values = batch.column(column)
         for value in values.to_pylist():
             yield _read_text({column: decode_json(value, values.type)}, column)
+
+
+def check_packages(names: Iterable[str]) -> None:
+    """Raise `MissingPackage` if files with these names would need pyarrow, and that is not installed."""
+    if any(name.lower().endswith(PYARROW_SUFFIXES) for name in names) and find_spec("pyarrow") is None:
+        raise MissingPackage({"pyarrow": "text"}, "reading the run's dataset")
 
 
 def _import_pyarrow(file_kind: str) -> Any:
