@@ -26,10 +26,11 @@ import numpy.typing as npt
 import torch
 
 import spikemesh
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer, evaluate_loss
@@ -66,7 +67,7 @@ class Workspace:
     def __init__(self, folder: Path, report: Report) -> None:
         self.folder = folder
         self.report = report
-        self.corpus = Corpus.load()
+        self.corpus = InMemoryDataset.standard_library()
         self.config = add_tokenizer(load_preset("nano").model, self.corpus.get_shard(0, 3))
         held_out = TokenizedText(self.corpus.held_out_text, self.config.tokenizer)
         self._sequences = take_eval_sequences(held_out, num_sequences=EVAL_SEQUENCES, seq_len=EVAL_SEQ_LEN)

@@ -15,11 +15,11 @@ from typing import get_args
 import torch
 from blake3 import blake3
 
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
 from benchmarks.swarm.support import partition_processes
 from benchmarks.swarm.support.emulation import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.partition_emulation import Recording, Sealers, heal, train_apart
-from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.utils.system import keep_freed_memory
@@ -49,7 +49,7 @@ class Scorer:
 
 def make_task(seed: int) -> Task:
     config, train_config, outer_config = load_preset("nano", {})
-    corpus = Corpus.standard_library()
+    corpus = InMemoryDataset.standard_library()
     model = initialize_on_text(config, corpus.train_text, train_config.seq_len)
     return Task(model, corpus, train_config, outer_config, seed)
 

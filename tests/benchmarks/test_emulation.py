@@ -8,11 +8,11 @@ from functools import partial
 import numpy as np
 import pytest
 
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Task
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
-from spikemesh.lm.data import Corpus
 from spikemesh.lm.train import TrainConfig
 
 pytestmark = pytest.mark.long
@@ -22,7 +22,9 @@ CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
 
 @pytest.fixture(scope="module")
 def task() -> Task:
-    return Task(Transformer(Shape(), seed=0), Corpus.standard_library(), CONFIG, OuterConfig(topk_fraction=1.0))
+    return Task(
+        Transformer(Shape(), seed=0), InMemoryDataset.standard_library(), CONFIG, OuterConfig(topk_fraction=1.0)
+    )
 
 
 def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: Task) -> None:

@@ -22,11 +22,11 @@ from benchmarks.model.quality_parts import byte_model, lab, training, tuning
 from benchmarks.model.quality_parts.corpora import Books, Code, WikiText
 from benchmarks.model.quality_parts.recipes import SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer, score_in_windows
-from spikemesh.lm.data import TokenizedText
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.train import stream_batches
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 TEXT = Path(argparse.__file__).read_bytes()
@@ -95,9 +95,9 @@ def test_a_scored_token_has_half_a_window_of_attention_and_the_whole_copy_window
 @pytest.mark.usefixtures("no_compiler")
 def test_in_training_the_transformers_copy_head_reads_the_earlier_text_of_its_span() -> None:
     model = CopyingTransformer(CONFIG, seed=0)
-    text = TokenizedText(np.frombuffer(TEXT, np.uint8), TOKENIZER)
     config = TRANSFORMER.train.replace(batch_size=1, seq_len=16, tbptt_sequences=3)
-    trainer = TransformerTrainer(model, text, config, seed=0)
+    batches = stream_batches(np.frombuffer(TEXT, np.uint8), TOKENIZER, config, seed=0)
+    trainer = TransformerTrainer(model, batches, config)
     contexts = []
     model.copy_head.register_forward_pre_hook(lambda _, inputs: contexts.append(inputs[1].flatten()))
     for step in range(0, 4 * INTERLEAVE_STEPS, INTERLEAVE_STEPS):

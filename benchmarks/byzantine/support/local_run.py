@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from spikemesh.lm.data import Corpus
+from benchmarks.common.datasets import InMemoryDataset
 from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
@@ -101,7 +101,7 @@ class LocalRun:
     def _start_paused(self, name: str, behavior: str) -> None:
         """Start a guest in a public run, and otherwise a member with its own invite."""
         index = len(self.volunteers)
-        node = Node(self.root / name, behavior, "--data-shard", f"{index}/{NUM_HONEST + 1}", "--seed", str(index))
+        node = Node(self.root / name, behavior, "--seed", str(index))
         node.folder.path.mkdir()
         (node.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
         write_pause(node.folder.path, Pause(time.time()))
@@ -142,7 +142,7 @@ class LocalRun:
         return have_converged(volunteers) and admin.digest == volunteers[0].digest
 
     def _evaluate(self) -> float:
-        text = bytes(np.asarray(Corpus.load(None).held_out_text[:HELD_OUT_BYTES])).decode(errors="ignore")
+        text = bytes(InMemoryDataset.standard_library().held_out_text[:HELD_OUT_BYTES]).decode(errors="ignore")
         (path := self.root / "held_out.txt").write_text(text)
         return self.command("eval", "--data", path)["bits_per_byte"] * np.log(2)
 

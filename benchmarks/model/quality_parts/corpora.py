@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Literal
 
-from spikemesh.lm import data
+from benchmarks.common.datasets import InMemoryDataset
 
 Split = Literal["train", "valid", "test"]
 
@@ -52,8 +52,8 @@ class Code:
 
     def read(self, split: Split) -> list[bytes]:
         """Return the files of a split."""
-        dataset = data.Corpus.standard_library()
-        return [bytes(document.text) for document in (dataset.train if split == "train" else dataset.held_out)]
+        dataset = InMemoryDataset.standard_library()
+        return list(dataset.train if split == "train" else dataset.held_out)
 
 
 Corpus = WikiText | Books | Code

@@ -11,7 +11,7 @@ from benchmarks.model.quality_parts.transformer import CopyingTransformer, Trans
 from spikemesh.lm.create import CALIBRATION_SEQUENCES, MAX_CALIBRATION_LENGTH, add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, take_spaced_sequences
 from spikemesh.lm.model import SpikingLM, initialize
-from spikemesh.lm.train import AdamW, TBPTTRunner
+from spikemesh.lm.train import AdamW, TBPTTRunner, stream_batches
 
 
 class Totals(NamedTuple):
@@ -22,18 +22,20 @@ class Totals(NamedTuple):
 
 
 def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | CopyingTransformer, Totals]:
-    """Return the trained model. Learning the tokenizer and initializing the weights do not count as training time."""
+    """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
     config = add_tokenizer(recipe.model, text)
-    tokens = TokenizedText(text, config.tokenizer)
+    batches = stream_batches(text, config.tokenizer, recipe.train, seed=recipe.seed)
+    batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
     if recipe.kind == "transformer":
         transformer = CopyingTransformer(config, seed=recipe.seed)
-        trainer = TransformerTrainer(transformer, tokens, recipe.train, seed=recipe.seed)
+        trainer = TransformerTrainer(transformer, batches, recipe.train)
         return transformer, _spend_budget(recipe, trainer.train_step)
 
+    tokens = TokenizedText(text, config.tokenizer)
     sample = take_spaced_sequences(tokens, num_sequences=CALIBRATION_SEQUENCES, seq_len=MAX_CALIBRATION_LENGTH)
     model = initialize(config, sample, seed=recipe.seed)
     optimizer = AdamW(model, recipe.train)
-    runner = TBPTTRunner(tokens, recipe.train, seed=recipe.seed)
+    runner = TBPTTRunner(batches, recipe.train)
     return model, _spend_budget(recipe, lambda step, lr: runner.train_step(model, optimizer, step, lr).num_bytes)
 
 

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS, TokenizedText, sample_tbptt_batch
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream
 from spikemesh.lm.inference.scoring import Score
 from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelConfig
@@ -77,11 +77,10 @@ class TransformerTrainer:
     kernels, so the constructor compiles the transformer's layers with `torch.compile`.
     """
 
-    def __init__(self, model: CopyingTransformer, text: TokenizedText, config: TrainConfig, *, seed: int) -> None:
+    def __init__(self, model: CopyingTransformer, batches: BatchStream, config: TrainConfig) -> None:
         self._model = model
-        self._text = text
+        self._batches = batches
         self._config = config
-        self._seed = seed
         self._optimizer = _make_optimizer(model, config)
         no_history = torch.full((config.batch_size, model.config.history_length), END_OF_TEXT)
         self._histories = [no_history] * INTERLEAVE_STEPS
@@ -96,8 +95,7 @@ class TransformerTrainer:
     def train_step(self, step: int, lr: float) -> int:
         """Take one optimizer step, and return the bytes of text in its batch."""
         config = self._config
-        shape = {"batch_size": config.batch_size, "seq_len": config.seq_len, "span_sequences": config.tbptt_sequences}
-        batch = sample_tbptt_batch(self._text, seed=self._seed, step=step, **shape)
+        batch = self._batches.read_batch()
         inputs = torch.from_numpy(batch.tokens[:, :-1])
         targets = torch.from_numpy(batch.tokens[:, 1:])
         starts_span = torch.from_numpy(batch.resets).unsqueeze(1)
@@ -111,7 +109,7 @@ class TransformerTrainer:
             group["lr"] = lr * group["lr_mult"]
         self._optimizer.step()
         self._optimizer.zero_grad()
-        return self._text.tokenizer.count_bytes(targets.numpy())
+        return self._batches.spans.tokenizer.count_bytes(targets.numpy())
 
 
 def _make_optimizer(model: CopyingTransformer, config: TrainConfig) -> torch.optim.AdamW:

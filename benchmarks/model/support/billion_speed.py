@@ -11,15 +11,16 @@ from functools import partial
 import numpy as np
 import torch
 
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report, Spread
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import Corpus, TokenizedText, sample_batch
+from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.inference import Runtime
 from spikemesh.lm.layers import BlockSparseLinear
 from spikemesh.lm.layers.memory_format import to_feature_major
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig
+from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, stream_batches
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.device import select_precision
 from spikemesh.utils.system import keep_freed_memory
@@ -69,7 +70,8 @@ def make_step(
 ) -> Callable[[], object]:
     model = SpikingLM.from_weights(weights)
     accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=BATCH_SIZE))
-    runner = TBPTTRunner(text, train_config, seed=0, accumulator=accumulator)
+    batches = stream_batches(text.text, text.tokenizer, train_config, seed=0)
+    runner = TBPTTRunner(batches, train_config, accumulator=accumulator)
     optimizer = AdamW(model, train_config)
     steps = itertools.count()
     return lambda: runner.train_step(model, optimizer, next(steps), 1e-4)
@@ -108,7 +110,7 @@ def measure_speed(report: Report, preset: str) -> None:
     precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
     measure_matrix(report, config, precisions)
 
-    source = Corpus.load(None).train_text
+    source = InMemoryDataset.standard_library().train_text
     config = add_tokenizer(config, source)
     text = TokenizedText(source, config.tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=4, seq_len=128)[:, :-1]

@@ -21,7 +21,7 @@ from benchmarks.model.support.processes import (
 )
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Corpus, TokenizedText
-from spikemesh.lm.data.corpus import Document
+from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import bigram_loss
 from spikemesh.run.folder import RunFolder
@@ -57,9 +57,9 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProce
     first, second = (
         NodeProcess(
             RunFolder(root / name),
-            [*LOCAL, "--micro-batch", "2", "--data", data, "--data-shard", f"{shard}/2", "--seed", str(shard)],
+            [*LOCAL, "--micro-batch", "2", "--data", data, "--seed", str(seed)],
         )
-        for shard, name in enumerate(("first", "second"))
+        for seed, name in enumerate(("first", "second"))
     )
     first.start(str(first.folder.path))
     second.start(first.wait_for_ticket())
@@ -95,7 +95,7 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     corpus = Corpus.load(PROSE)
     path = run.with_name("held_out.txt")
     text = write_held_out_text(path, corpus, HELD_OUT_BYTES)
-    bigram = nats_to_bits(bigram_loss(Corpus(train=corpus.train, held_out=(Document("held_out", text),))))
+    bigram = nats_to_bits(bigram_loss(corpus.train_text, ConcatenatedText([text])))
     report.record("loss.bigram", bigram, "bits per byte", note="fitted on the whole training split")
     for kind in ("float", "int8", "int4"):
         loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte

@@ -25,13 +25,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.model.support.gpu_speed import Cost, add_costs
 from benchmarks.model.support.kernel_traffic import replace_kernels
-from spikemesh.lm.data import TokenizedText
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan
-from spikemesh.lm.train.tbptt import TBPTTRunner
+from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 
 ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
 FILLS = {"zeros", "zeros_like", "new_zeros", "ones", "ones_like", "new_ones", "full", "full_like", "new_full"}
@@ -79,8 +78,9 @@ def count_step(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan)
 
 def _take_step(model: SpikingLM, optimizer: AdamW, train_config: TrainConfig, plan: DevicePlan) -> None:
     """Do what `Trainer.train_step` does on the device."""
-    text = TokenizedText(np.zeros(2 * train_config.seq_len + 2, np.uint8), model.config.tokenizer)
-    runner = TBPTTRunner(text, train_config, seed=0, accumulator=GradientAccumulator(plan))
+    text = np.zeros(2 * train_config.seq_len + 2, np.uint8)
+    batches = stream_batches(text, model.config.tokenizer, train_config, seed=0)
+    runner = TBPTTRunner(batches, train_config, accumulator=GradientAccumulator(plan))
     with SpikeMeter(model) as meter:
         runner.train_step(model, optimizer, 0, train_config.learning_rate)
     _ = meter.mean_rate

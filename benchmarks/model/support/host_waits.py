@@ -27,6 +27,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
+from spikemesh.lm.data.stream import Position
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import Trainer
 from spikemesh.lm.train import trainer as trainer_module
@@ -75,9 +76,9 @@ class SleepingTrainer(Trainer):
         self._waited_s = 0.0
         self.waits = Waits()
 
-    def run(self, hook: StepHook) -> None:
+    def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
         self._hook = hook
-        super().run(hook)
+        super().run(hook, save_position)
 
     def _sleep(self, *_: object) -> StepReport:
         self._waited_s += time.perf_counter() - self._step_end_s

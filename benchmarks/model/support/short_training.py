@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from benchmarks.common.datasets import InMemoryDataset
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer.bpe import Tokens
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig
+from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, stream_batches
 
 CALIBRATION_TOKENS = 2048
 CALIBRATION_STEP = 1_000_000
@@ -31,7 +32,7 @@ class Task(NamedTuple):
 
 def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
     """Learn the preset's tokenizer, and sample the sequences for calibration and about `held_out_bytes` for scoring."""
-    corpus = Corpus.standard_library()
+    corpus = InMemoryDataset.standard_library()
     config = add_tokenizer(preset.model, corpus.train_text)
     seq_len = preset.train.seq_len
 
@@ -48,6 +49,6 @@ def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
 def train(model: SpikingLM, text: TokenizedText, config: TrainConfig, *, seed: int) -> None:
     """Run the whole schedule of `config`. The batches depend only on `seed`, and frozen parameters do not change."""
     optimizer = AdamW(model, config)
-    runner = TBPTTRunner(text, config, seed=seed)
+    runner = TBPTTRunner(stream_batches(text.text, text.tokenizer, config, seed=seed), config)
     for step in range(config.num_steps):
         runner.train_step(model, optimizer, step, config.lr_at((step + 1) / config.num_steps))

@@ -5,12 +5,11 @@ from __future__ import annotations
 import argparse
 
 import spikemesh
-from benchmarks.common.datasets import DICTIONARY
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.swarm.support.emulation import Task, TransformerWorker
 from spikemesh.diloco.attached_model import AttachConfig
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 
 
@@ -19,7 +18,7 @@ def make_task(num_steps: int) -> Task:
     sync_every = AttachConfig().sync_every
     overrides = {"train.inner_steps": sync_every, "train.num_rounds": -(-num_steps // sync_every)}
     _, train_config, outer_config = load_preset("nano", overrides | {"train.batch_size": 4, "train.seq_len": 256})
-    return Task(Transformer(Shape(), seed=0), Corpus.load(DICTIONARY), train_config, outer_config)
+    return Task(Transformer(Shape(), seed=0), InMemoryDataset.dictionary(), train_config, outer_config)
 
 
 def main() -> None:

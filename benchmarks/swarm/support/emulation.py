@@ -21,6 +21,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
@@ -29,7 +30,7 @@ from spikemesh.diloco.outer.step import compress
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation, skip_to_swarm
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import Corpus, Text, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
@@ -118,7 +119,7 @@ class Task:
     """A model with its initial weights, and how to train it. `compute_loss` overwrites the model's weights."""
 
     model: SpikingLM | Transformer
-    corpus: Corpus
+    corpus: InMemoryDataset
     train_config: TrainConfig
     outer_config: OuterConfig
     seed: int = 0
@@ -151,7 +152,7 @@ class Task:
         """Return the held-out loss of the parameters `theta` [A], in nats per byte."""
         ParameterVector(self.model).copy_(theta)
         if isinstance(self.model, SpikingLM):
-            return held_out_loss(self.model, self.corpus)
+            return held_out_loss(self.model, self.corpus.held_out_text)
         text = TokenizedText(self.corpus.held_out_text, Tokenizer())
         seq_len = self.train_config.seq_len
         rows = take_eval_sequences(text, num_sequences=EVAL_BYTES // seq_len, seq_len=seq_len)

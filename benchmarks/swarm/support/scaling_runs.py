@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from fractions import Fraction
-from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 from unittest import mock
@@ -17,12 +15,11 @@ from unittest import mock
 import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
-from benchmarks.common.datasets import DICTIONARY
+from benchmarks.common.datasets import DICTIONARY, InMemoryDataset
 from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import NO_DELAYS, Delays, Floats, Task
 from spikemesh.diloco.outer import step
-from spikemesh.lm.data import Corpus
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW
 from spikemesh.run.folder import RunFolder
@@ -112,17 +109,10 @@ def measure(run: Run, rerun: Rerun = None, *, folder: str = "swarm_scaling") -> 
     return load_or_measure(folder, run.name, run.describe(), lambda: _train(run), rerun=rerun)
 
 
-@cache
-def _load_corpus() -> Corpus:
-    if not DICTIONARY.exists():
-        sys.exit(f"{DICTIONARY} is missing. Install it with: apt-get install dict-gcide")
-    return Corpus.load(DICTIONARY)
-
-
 def _train(run: Run) -> dict[str, Any]:
     torch.set_num_threads(1)
     start_s = time.monotonic()
-    corpus = _load_corpus()
+    corpus = InMemoryDataset.dictionary()
     config, train_config, outer_config = load_preset(PRESET, run.overrides)
     model = emulation.initialize_on_text(config, corpus.train_text, train_config.seq_len)
     task = Task(model, corpus, train_config, outer_config, run.seed, in_background=run.method in DELAYS)
@@ -164,8 +154,7 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
         folders = [RunFolder(Path(root) / f"volunteer{index}") for index in range(run.volunteers)]
         create_run(folders[0].path, PRESET, run.overrides, "--data", data)
         volunteers = [
-            NodeProcess(folder, [*LOCAL, "--data", data, "--data-shard", f"{i}/{len(folders)}", "--seed", str(i)])
-            for i, folder in enumerate(folders)
+            NodeProcess(folder, [*LOCAL, "--data", data, "--seed", str(i)]) for i, folder in enumerate(folders)
         ]
         with LocalSwarm(volunteers):
             start_together(volunteers)

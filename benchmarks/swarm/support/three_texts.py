@@ -13,12 +13,13 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.common.datasets import DICTIONARY
+from benchmarks.common.datasets import InMemoryDataset
+from benchmarks.model.quality_parts.corpora import WikiText
 from benchmarks.model.support.processes import LOCAL, create_run
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Floats
 from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS, start_together
-from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
+from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import load_preset
@@ -43,7 +44,8 @@ class ThreeTexts:
     def __init__(self, wikitext: Path) -> None:
         torch.set_num_threads(1)
         keep_freed_memory()
-        self._corpora = [Corpus.standard_library(), Corpus.load(DICTIONARY), Corpus.load(wikitext)]
+        prose = InMemoryDataset(WikiText(wikitext).read("train"), WikiText(wikitext).read("valid"))
+        self._corpora = [InMemoryDataset.standard_library(), InMemoryDataset.dictionary(), prose]
         self._sources = [np.array(corpus.train_text[:TRAIN_BYTES]) for corpus in self._corpora]
         thirds = [np.array_split(source, 3) for source in self._sources]
         self._mixed = [np.concatenate(parts) for parts in zip(*thirds, strict=True)]
