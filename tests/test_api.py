@@ -29,7 +29,7 @@ DATA = Path(asyncio.__file__).parent
 
 
 def run_volunteer(ticket: str, folder: Path, tickets: Any, stop: Any) -> None:
-    with spikemesh.join(ticket, folder, data=DATA, data_shard=(1, 3), seed=1, **OPTIONS) as node:
+    with spikemesh.join(ticket, folder, data=DATA, seed=1, **OPTIONS) as node:
         tickets.put(node.ticket)
         node.wait()
         stop.wait()
@@ -51,11 +51,11 @@ def test_three_nodes_train_one_model(tmp_path: Path) -> None:
     def stats() -> list[Any]:
         return [spikemesh.open(folder).statistics() for folder in folders]
 
-    with spikemesh.join(run, data_shard=(0, 3), **OPTIONS) as first:
+    with spikemesh.join(run, **OPTIONS) as first:
         second = spawn.Process(target=run_volunteer, args=(first.ticket, folders[1], tickets, stop), daemon=True)
         second.start()
         ticket = tickets.get(timeout=hang.HANG_S)
-        with spikemesh.join(ticket, folders[2], data=DATA, data_shard=(2, 3), seed=2, **OPTIONS):
+        with spikemesh.join(ticket, folders[2], data=DATA, seed=2, **OPTIONS):
             hang.wait_until(lambda: have_converged(stats()), stats)
         stop.set()
         second.join()

@@ -85,7 +85,7 @@ def test_recommended_names_exist() -> None:
         ('f"Run `spikemesh settings {folder}`."', "spikemesh settings"),
         ('f"start it with: spikemesh admin sync {folder} " "--bucket URL"', "admin sync --bucket"),
         ('"Run `spikemesh ban`."', "spikemesh ban"),
-        ('"See `export --data-shard`."', "export --data-shard"),
+        ('"See `export --keep-gb`."', "export --keep-gb"),
         ('"Pass --bucket."', "--bucket"),
         ('"See docs/how-to/nothing.md."', "docs/how-to/nothing.md"),
         ('"pip install spikemesh[s3]"', "pip install spikemesh"),

@@ -232,12 +232,12 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
     rows.write_text("".join(f'{{"body": "row {number} of some prose"}}\n' for number in range(200)))
     prose.write_text("other prose " * 200)
     spikemesh.create(old.path, preset="tiny", data=rows, column="body")
-    old.write_config(old.read_config().with_options({"data-shard": "1/2", "hours": "22-7", "bucket": ["/old"]}))
+    old.write_config(old.read_config().with_options({"threads": 2, "hours": "22-7", "bucket": ["/old"]}))
 
     code, out, _ = run("init", tmp_path / "same", "--from", old.path)
-    assert code == 0 and f"will train on {rows}" in out and "data-shard, hours" in out
+    assert code == 0 and f"will train on {rows}" in out and "threads, hours" in out
     spikemesh.create(tmp_path / "library", init_from=old.path)
-    expected = NodeConfig(data=str(rows), column="body", data_shard="1/2", hours="22-7", keep_gb=16)
+    expected = NodeConfig(data=str(rows), column="body", threads=2, hours="22-7", keep_gb=16)
     assert RunFolder(tmp_path / "same").read_config() == RunFolder(tmp_path / "library").read_config() == expected
 
     rows.unlink()
@@ -245,7 +245,8 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
         spikemesh.create(tmp_path / "other", init_from=old.path)
     assert not (tmp_path / "other").exists()
     assert run("init", tmp_path / "other", "--from", old.path, "--data", prose)[0] == 0
-    assert RunFolder(tmp_path / "other").read_config() == NodeConfig(data=str(prose), hours="22-7", keep_gb=16)
+    expected = NodeConfig(data=str(prose), threads=2, hours="22-7", keep_gb=16)
+    assert RunFolder(tmp_path / "other").read_config() == expected
 
 
 def test_eval_data_with_splits_uses_the_validation_split(trained: Any, tmp_path: Path) -> None:

@@ -62,16 +62,7 @@ class Scenario:
         self.took_s: list[tuple[str, float]] = []
 
     def _volunteer(self, folder: Path, number: int, host: Host) -> ControlledVolunteer:
-        options = [
-            "--data",
-            str(folder / "text"),
-            "--data-shard",
-            f"{number - 1}/5",
-            "--seed",
-            str(number),
-            "--threads",
-            "1",
-        ]
+        options = ["--data", str(folder / "text"), "--seed", str(number), "--threads", "1"]
         options += ["--bind", f"0.0.0.0:{PUBLIC_PORT + number}"]
         return ControlledVolunteer(folder / f"volunteer-{number}", options, step_s=None, prefix=host.prefix)
 

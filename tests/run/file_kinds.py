@@ -72,6 +72,9 @@ KINDS = {
     "lock": UNUSED,
     "identity-*.key": UNUSED,
     "corrupt/*": UNUSED,
+    "position.json": UNUSED,  # Without it, a worker starts its dataset again.
+    "data-cache/*": TRANSIENT,
+    "validation.msgpack": UNUSED,  # Without it, a sealer does not score the model.
     "best_loss": UNUSED,
     "status.json": UNUSED,
     "events*.jsonl": UNUSED,

@@ -18,8 +18,8 @@ from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.notices import Code, Notice
-from spikemesh.run.backups import get_backup_path
-from spikemesh.run.folder import DatasetFingerprint, RunFolder
+from spikemesh.run.backups import get_backup_path, write_with_backup
+from spikemesh.run.folder import DATASET, RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.node_thread import NodeThread
@@ -129,10 +129,12 @@ async def make_image(root: Path, stack: contextlib.ExitStack, *, has_peer: bool)
 def add_rare_files(folder: RunFolder) -> None:
     """Add the files that only some nodes have."""
     folder.write_peers(folder.read_peers())
-    folder.write_fingerprint(DatasetFingerprint("/data", 1, {}))
+    write_with_backup(folder.path / DATASET, b'{"data": "/data"}')
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")
-    for name in ("commands/00.request", "corrupt/00", "best_loss", "model_sample.json", "local/progress"):
+    dataset_files = ("position.json", "data-cache/0.00", "validation.msgpack")
+    other_files = ("commands/00.request", "corrupt/00", "best_loss", "model_sample.json", "local/progress")
+    for name in (*dataset_files, *other_files):
         (folder.path / name).parent.mkdir(exist_ok=True)
         (folder.path / name).write_bytes(b"{}")
     write_progress(folder, SavedProgress(step=100))

@@ -95,14 +95,17 @@ def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.M
 
 @pytest.mark.long
 def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
-    for name in ("status.json", "dataset.json", "peers.json", "pause.json", "port", "ticket", "events.jsonl"):
-        (folder / name).write_bytes(b'{"\xff')
+    names = ("status.json", "dataset.json", "position.json", "peers.json", "pause.json", "port", "ticket")
+    for path in (*(folder / name for name in names), folder / "events.jsonl", *folder.glob("data-cache/*")):
+        path.write_bytes(b'{"\xff')
     assert doctor()[0] == 0
     train(folder)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "key"), [("status.json", "run_name"), ("dataset.json", "data")])
+@pytest.mark.parametrize(
+    ("name", "key"), [("status.json", "run_name"), ("dataset.json", "data"), ("position.json", "dataset")]
+)
 def test_invalid_utf8_in_a_value_is_tolerated(folder: Path, name: str, key: str) -> None:
     data = json.dumps(json.loads((folder / name).read_text()) | {key: "DAMAGE"}).encode()
     (folder / name).write_bytes(data.replace(b"DAMAGE", b"\xff"))

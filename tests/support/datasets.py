@@ -12,9 +12,11 @@ from pathlib import Path
 import pyarrow as pa
 from pyarrow import ipc, parquet
 
-from spikemesh.lm.data.files import DatasetFiles, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.pieces import PieceCache
+from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
+from spikemesh.utils.files.hub import join_locations
 
 
 def make_rows(numbers: Iterable[int]) -> list[str]:
@@ -72,13 +74,16 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> Path:
     return folder
 
 
+def open_reader(locations: Path | Sequence[str], retrier: Retrier | None = None) -> PieceReader:
+    """List a dataset and return its reader. Loopback servers are allowed."""
+    listing = list_dataset(join_locations(locations)).listing
+    return PieceReader(DatasetFiles(listing, retrier or Retrier(30), Permissions(private_addresses=True)))
+
+
 def open_cache(locations: Path | Sequence[str], folder: Path, retrier: Retrier | None = None) -> PieceCache:
-    """List a dataset and return its pieces. Loopback servers are allowed."""
-    listing = list_dataset([str(locations)] if isinstance(locations, Path) else locations, "text").listing
-    return PieceCache(DatasetFiles(listing, retrier or Retrier(30), allows_private=True), folder)
+    return PieceCache(open_reader(locations, retrier), folder)
 
 
 def read_numbers(cache: PieceCache) -> list[int]:
-    """Return the numbers of all rows of a dataset, including the held-out ones, in ascending order."""
-    pieces = map(cache.load, range(len(cache)))
-    return sorted(find_numbers(b"".join(bytes(piece.train) + bytes(piece.held_out) for piece in pieces)))
+    """Return the numbers of all rows that are not held out, in ascending order."""
+    return sorted(find_numbers(b"".join(bytes(cache.load(index)) for index in range(len(cache)))))

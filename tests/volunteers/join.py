@@ -29,7 +29,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds.regressions import Evaluate
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
-from spikemesh.lm.dataset import STANDARD_LIBRARY
+from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset
 from spikemesh.lm.loading import ARCHITECTURE
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.run.config.node_config import NodeConfig
@@ -119,7 +119,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
             model={},
             train={},
             outer={},
-            dataset=STANDARD_LIBRARY,
+            dataset=encode_run_dataset(RunDataset(source=STANDARD_LIBRARY)),
             tensors=(TensorSpec("w", theta0.shape, theta0.size, False),),
             init_hash=blake3(initial_weights).digest(),
             init_bytes=len(initial_weights),

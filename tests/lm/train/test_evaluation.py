@@ -8,10 +8,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
-from spikemesh.lm.data.discovery import Document
 
-from spikemesh.lm.data import Corpus, TokenizedText, take_eval_sequences
-from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.data import TokenizedText, take_eval_sequences
+from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
 from tests.lm.model.conftest import FULL_CONFIG
@@ -34,21 +33,19 @@ def test_loss_is_the_total_over_all_tokens_divided_by_their_bytes(text: Bytes) -
 @pytest.mark.parametrize("documents", [[b" the" * 1280, b"#" * 5120], [b"er"]], ids=["long and short tokens", "tiny"])
 def test_held_out_loss_gives_each_byte_the_same_weight(documents: list[bytes]) -> None:
     """A uniform guess costs the same for each token. Equally long sequences would read mostly the long tokens."""
-    corpus = Corpus((), tuple(Document(str(number), text) for number, text in enumerate(documents)))
     model = SpikingLM(FULL_CONFIG.replace(copy_length=0, num_layers=1))  # Its matrices are zero.
     text = b"".join(documents)
     expected = math.log(FULL_CONFIG.vocab_size) * len(FULL_CONFIG.tokenizer.encode(text)) / len(text)
-    assert held_out_loss(model, corpus) == pytest.approx(expected, rel=0.005)
+    assert held_out_loss(model, ConcatenatedText(documents)) == pytest.approx(expected, rel=0.005)
 
 
 def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
-    corpus = Corpus.from_documents([Document("one.txt", bytes(np.tile(text, 1)[:60_000]))])
     model = make_trainer().model
-    assert held_out_loss(model, corpus) == held_out_loss(model, corpus)
+    assert held_out_loss(model, text[:3000]) == held_out_loss(model, text[:3000])
 
 
 def test_bigram_baseline_matches_known_entropies() -> None:
-    cycle = Corpus.from_documents([Document("cycle.txt", bytes(range(16)) * 4000)])
-    assert bigram_loss(cycle) == pytest.approx(0.0, abs=0.01)
-    coin = bytes(np.random.default_rng(1).integers(0, 2, 80_000, dtype=np.uint8))
-    assert bigram_loss(Corpus.from_documents([Document("coin.txt", coin)])) == pytest.approx(math.log(2), abs=0.01)
+    cycle = np.frombuffer(bytes(range(16)) * 4000, np.uint8)
+    assert bigram_loss(cycle, cycle[:3000]) == pytest.approx(0.0, abs=0.01)
+    coin = np.random.default_rng(1).integers(0, 2, 80_000, dtype=np.uint8)
+    assert bigram_loss(coin[4000:], coin[:4000]) == pytest.approx(math.log(2), abs=0.01)

@@ -13,7 +13,7 @@ from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, evaluate_loss
+from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, evaluate_loss, stream_batches
 from spikemesh.lm.train.memory import count_carried_state_bytes
 from tests.lm.model.conftest import CONFIGS
 from tests.lm.train.reference import train_step
@@ -28,11 +28,14 @@ def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config
     # Products of different sizes round differently, which can flip a spike in float32.
     model = initialize(config, sample, seed=2).double()
     train_config = TrainConfig(batch_size=1, seq_len=40, tbptt_sequences=3)
-    runner = TBPTTRunner(tokenized, train_config, seed=0)
+    runner = TBPTTRunner(stream_batches(documents, config.tokenizer, train_config, seed=0), train_config)
+    twin = stream_batches(documents, config.tokenizer, train_config, seed=0)
     optimizer = AdamW(model, train_config)
-    for steps in INTERLEAVE_STEPS * np.arange(6).reshape(2, 3):
-        reports = [runner.train_step(model, optimizer, step, 0.0) for step in steps.tolist()]
-        sequences = [runner.sample(step).tokens.numpy() for step in steps.tolist()]
+    num_steps = 3 * INTERLEAVE_STEPS
+    for first_step in (0, num_steps):
+        steps = range(first_step, first_step + num_steps)
+        reports = [runner.train_step(model, optimizer, step, 0.0) for step in steps][::INTERLEAVE_STEPS]
+        sequences = [twin.read_batch().tokens for _ in steps][::INTERLEAVE_STEPS]
         span = np.concatenate([sequences[0][:, :1], *(sequence[:, 1:] for sequence in sequences)], 1)
         num_bytes = len(config.tokenizer.decode(span[0, 1:]))
         assert END_OF_TEXT in span and num_bytes != 120
@@ -42,37 +45,36 @@ def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config
         assert total_nats / num_bytes == pytest.approx(evaluate_loss(model, span), rel=1e-6)
 
 
-def test_training_without_tbptt_matches_train_step(
-    make_trainer: Callable[..., Trainer], tokenized: TokenizedText
-) -> None:
+def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., Trainer]) -> None:
     trainer = make_trainer(seed=5)
-    plain = make_trainer()
+    plain = make_trainer(seed=5)
     losses = trainer.train(3, 0.1)
     train_config = plain.train_config
     optimizer = AdamW(plain.model, plain.train_config)
     for step, statistics in enumerate(losses):
-        batch = sample_batch(
-            tokenized, seed=5, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len
-        )
+        batch = plain.batches.read_batch().tokens
         own_progress = step / train_config.num_steps
         lr = train_config.lr_at(0.1 + own_progress, own_progress)
         assert train_step(plain.model, optimizer, torch.from_numpy(batch), lr, train_config) == statistics.loss
 
 
-def test_restart_continues_from_initial_neuron_state(
-    make_trainer: Callable[..., Trainer], tokenized: TokenizedText, train_config: TrainConfig
+def test_reset_continues_from_initial_neuron_state(
+    make_trainer: Callable[..., Trainer], train_config: TrainConfig
 ) -> None:
     train_config = train_config.replace(tbptt_sequences=8)
 
-    def compute_losses(*steps: int) -> list[float | None]:
-        model = make_trainer().model
-        runner = TBPTTRunner(tokenized, train_config, seed=1)
-        optimizer = AdamW(model, train_config)
-        return [runner.train_step(model, optimizer, step, 0.0).loss for step in steps]
+    def compute_loss(*, resets: bool) -> float | None:
+        trainer = make_trainer(train_config=train_config)
+        runner = TBPTTRunner(trainer.batches, train_config)
+        optimizer = AdamW(trainer.model, train_config)
+        for step in range(INTERLEAVE_STEPS):
+            runner.train_step(trainer.model, optimizer, step, 0.0)
+        if resets:
+            runner.reset()
+        return runner.train_step(trainer.model, optimizer, INTERLEAVE_STEPS, 0.0).loss
 
-    _, continued_loss, _ = compute_losses(0, INTERLEAVE_STEPS, 1)
-    (restarted_loss,) = compute_losses(INTERLEAVE_STEPS)
-    assert continued_loss != restarted_loss == pytest.approx(continued_loss, abs=0.2)
+    continued_loss = compute_loss(resets=False)
+    assert continued_loss != compute_loss(resets=True) == pytest.approx(continued_loss, abs=0.2)
 
 
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)

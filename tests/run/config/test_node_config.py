@@ -16,6 +16,7 @@ import spikemesh
 from spikemesh.errors import DataError, StoreError
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import (
     NodeConfig,
     decode_path,
@@ -39,7 +40,8 @@ OPTIONS = st.fixed_dictionaries(
     optional={
         "data": TEXTS.map(lambda name: f"/{name}"),
         "column": TEXTS,
-        "data-shard": st.sampled_from(["0/1", "1/4"]),
+        "allow-private-addresses": st.booleans(),
+        "hub-token-for": st.sampled_from(["", "owner/name"]),
         "seed": st.integers(0, (1 << 64) - 1),
         "train": st.booleans(),
         "bucket": st.lists(st.sampled_from(["/a b", '/"', "/ü"]), max_size=3, unique=True),
@@ -71,7 +73,7 @@ def test_non_utf8_path_round_trip() -> None:
         ('sed = "1"', "unknown option 'sed'"),
         ("seed = -1", "seed = -1"),
         ('threads = "two"', "threads = 'two'"),
-        ('data-shard = "4/4"', "0/4 for the first quarter"),
+        ('hub-token-for = "name"', "OWNER/NAME"),
         ('data = "MyText"', "expected an absolute path"),
         ('bucket = "s3://x"', "bucket = 's3://x'"),
         ('bucket = ["s3://key:secret@name/x"]', "Do not put credentials in the URL"),
@@ -176,23 +178,25 @@ def test_restarted_node_trains_on_its_saved_dataset(
     """The dataset grows, changes, disappears and is replaced between starts."""
     data = tmp_path / "txt"
     node = tmp_path / "node"
-    events = list[str]()
+    events = list[Notice]()
     shutil.copytree(text, data)
     spikemesh.create(node, preset="tiny", data=data, rounds=2)
 
-    def join(**options: Any) -> str:
+    def join(**options: Any) -> int:
+        """Run the node, and return the size of the text that it trains on."""
         events.clear()
-        with spikemesh.join(node, on_event=lambda event: events.append(str(event)), **options) as node_run:
+        with spikemesh.join(node, on_event=events.append, **options) as node_run:
             node_run.wait()
-        return next(line for line in events if line.startswith("training on"))
+        (started,) = (event for event in events if event.code == Code.TRAINING_STARTED)
+        assert started.fields["data"] == str(data)
+        return int(started.fields["num_bytes"])
 
-    first = join(data=data, data_shard=(1, 2), threads=1, bind=BIND)
-    assert f"B from {data}, shard 1/2" in first
+    first = join(data=data, threads=1, bind=BIND)
     assert join() == first
     (data / "more.py").write_text("# more\n" * 20_000)
-    assert "140 kB added since the last start" in join()
+    assert join() == first + 140_000
     (data / "csv.py").write_text("# another beginning")
-    assert join().endswith("removed or rewritten since the last start: csv.py")
+    assert first < join() < first + 140_000
     data.rename(tmp_path / "elsewhere")
     before = [path.stat().st_mtime_ns for path in sorted(node.iterdir())]
     with pytest.raises(DataError, match="will not use another"):
@@ -202,8 +206,7 @@ def test_restarted_node_trains_on_its_saved_dataset(
     with pytest.raises(DataError, match="holds a different dataset"):
         join()
     assert before == [path.stat().st_mtime_ns for path in sorted(node.iterdir())]
-    assert join(data=data).endswith("shard 1/2")
-    assert "of 13.0 kB" in join()
+    assert join(data=data) == join() == 13_000
 
 
 def test_no_train_option_persists(tmp_path: Path) -> None:

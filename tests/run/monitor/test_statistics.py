@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.statistics import MAX_LOSSES, DatasetStatistics, LossPoint
@@ -59,26 +58,19 @@ def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
     run_in_cluster(tmp_path, scenario)
 
 
-def test_dataset_coverage_matches_the_sampled_batches() -> None:
-    """The estimate matches the bytes actually sampled, across two starts and after the dataset grows."""
-    is_sampled = np.zeros(200_000, bool)
-    stats = DatasetStatistics(path="/x", data_shard="0/1", num_bytes=len(is_sampled))
-    for steps in (range(50), range(50, 150)):
-        for step in steps:
-            rng = np.random.default_rng([0, step])
-            for start in rng.integers(0, len(is_sampled) - 64, size=16):
-                is_sampled[start : start + 65] = True
-        num_bytes = len(steps) * 16 * 64
-        stats = stats.add_progress(num_steps=len(steps), num_tokens=num_bytes // 4, num_bytes=num_bytes, losses=())
-    assert stats.num_trained_bytes == 4 * stats.num_tokens == 150 * 16 * 64
-    assert stats.num_steps == 150 and stats.coverage == pytest.approx(is_sampled.mean(), abs=0.02)
-    assert stats.resize(400_000).coverage == pytest.approx(stats.coverage / 2)
+def test_dataset_statistics_add_up_over_sessions() -> None:
+    stats = DatasetStatistics(name="/x", num_bytes=1000)
+    for _ in range(2):
+        stats = stats.add_progress(num_steps=1, num_tokens=20, num_bytes=70, num_downloaded_bytes=40, losses=())
+    totals = (stats.num_steps, stats.num_tokens, stats.num_trained_bytes, stats.num_downloaded_bytes)
+    assert totals == (2, 40, 140, 80) and stats.num_bytes == 1000
 
 
 def test_loss_curve_is_bounded_and_keeps_both_ends() -> None:
-    stats = DatasetStatistics(path="", data_shard="0/1", num_bytes=1)
+    stats = DatasetStatistics(name="", num_bytes=1)
     for number in range(5000):
-        stats = stats.add_progress(num_steps=0, num_tokens=0, num_bytes=0, losses=[LossPoint(number, float(number))])
+        losses = [LossPoint(number, float(number))]
+        stats = stats.add_progress(num_steps=0, num_tokens=0, num_bytes=0, num_downloaded_bytes=0, losses=losses)
     numbers = [point.num_updates for point in stats.loss_curve_nats]
     assert len(numbers) == MAX_LOSSES and (numbers[0], numbers[-1]) == (0, 4999)
     assert max(np.diff(numbers)) < 5000 / MAX_LOSSES * 4

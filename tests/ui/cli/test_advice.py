@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-import spikemesh
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
 from tests.checkpoint.files import f32, write_safetensors
@@ -51,11 +50,3 @@ def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> 
     assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0
     code, _, err = run("demo", "--folder", tmp_path / "demo", "--data", table)
     assert code == 8 and "'body'" in err and "only the column 'text'" in err and "--column" not in err
-
-
-@pytest.mark.long
-def test_python_accepts_a_data_shard_as_the_messages_write_it(node: RunFolder) -> None:
-    with spikemesh.join(node.path, data_shard="1/12", train=False, bind="127.0.0.1:0"):
-        assert node.read_config().data_shard == "1/12"
-    with pytest.raises(ValueError, match="expected a data shard I/N"):
-        spikemesh.join(node.path, data_shard="12", train=False, bind="127.0.0.1:0")

@@ -21,13 +21,11 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spikemesh.lm.data.discovery import Document
 
 import spikemesh.lm.create
 import spikemesh.lm.inference
 import spikemesh.run.create
 from spikemesh.errors import InsufficientMemory
-from spikemesh.lm.data import Corpus
 from spikemesh.lm.inference import sample
 from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
@@ -36,10 +34,11 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli import main
-from spikemesh.ui.cli.arguments import PATH_TYPES
+from spikemesh.ui.cli.arguments import takes_path
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from tests.checkpoint.files import f32, write_safetensors
 from tests.run.moderated import add_update
+from tests.support.library import list_one_module
 from tests.support.sim.fixtures import make_delta, peer_id
 from tests.test_docs_examples import get_commands
 from tests.volunteers.join import create_fake_run
@@ -92,7 +91,7 @@ VALID_VALUES = {
     "relay": "http://relay:1",
     "method": "mean sum task-arithmetic trimmed-mean sign-elect",
     "run": "run nowhere",
-    "data_shard": "0/4 3/4",
+    "hub_token_for": "owner/name",
     "shard_size": "5GB 1B",
     "show": "tiny",
     "exclude": "w *",
@@ -127,10 +126,11 @@ def is_invalid(kind: Any, text: str) -> bool:
     return not math.isfinite(value) or (low is not None and value < low) or (high is not None and value > high)
 
 
-def hostile_values(kind: Any) -> st.SearchStrategy[str]:
+def hostile_values(parameter: Any) -> st.SearchStrategy[str]:
+    kind = parameter.type
     if kind.name.startswith(("int", "float")):
         return st.sampled_from(NUMBERS)
-    if kind.name in PATH_TYPES:
+    if takes_path(parameter):
         return st.sampled_from([*PATHS, "pipe", "dangling", "x\udcff.txt", "x" * 300])
     some = st.text(st.characters(exclude_characters="\0"), max_size=5)  # Arguments cannot contain NUL.
     ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
@@ -143,7 +143,7 @@ def valid_values(parameter: Any, paths: Sequence[str]) -> st.SearchStrategy[str]
         return st.sampled_from(["1", "2"])
     if kind.name == "choice":
         return st.sampled_from(list(map(str, kind.choices)))
-    return st.sampled_from(paths if kind.name in PATH_TYPES else VALID_VALUES.get(parameter.name, "words").split())
+    return st.sampled_from(paths if takes_path(parameter) else VALID_VALUES.get(parameter.name, "words").split())
 
 
 @st.composite
@@ -166,7 +166,7 @@ def command_lines(
             words.append(draw(st.sampled_from([*parameter.opts, *parameter.secondary_opts])))
             continue
         for _ in range(draw(st.integers(1, 3)) if parameter.multiple or parameter.nargs == -1 else 1):
-            value = draw(valid_values(parameter, paths) if draw(st.integers(0, 5)) else hostile_values(parameter.type))
+            value = draw(valid_values(parameter, paths) if draw(st.integers(0, 5)) else hostile_values(parameter))
             has_invalid_value |= is_invalid(parameter.type, value)
             is_option = parameter.param_type_name == "option"
             words.append(f"{max(parameter.opts, key=len)}={value}" if is_option else value)
@@ -247,8 +247,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     def sample_one_byte(model: Any, prompt: bytes, *, num_bytes: int, **options: Any) -> Iterator[int]:
         return sample(model, prompt, num_bytes=min(1, num_bytes), **options)
 
-    library = Corpus.from_documents([Document("library.py", b"import this\n" * 999)])  # The real one is slow to load.
-    patch.setattr(Corpus, "standard_library", lambda: library)
+    patch.setattr("spikemesh.lm.data.sources.list_standard_library", list_one_module)
     patch.setattr("spikemesh.ui.cli.commands.join.run_node", nothing)
     patch.setattr("spikemesh.ui.cli.commands.doctor.network.check_network", nothing)
     patch.setattr("spikemesh.ui.cli.commands.dashboard._wait_for_stop_signal", lambda: None)

@@ -17,7 +17,7 @@ import spikemesh
 from spikemesh.errors import InsufficientMemory, StoreError, TicketError
 from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
-from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.swarm.codec import encode_ticket
@@ -46,12 +46,14 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--threads", "-3"), "got -3"),
         (("join", "RUN", "--threads", "100000"), "got 100000"),
         (("join", "RUN", "--keep-gb", "nan"), "expected a finite number"),
-        (("join", "RUN", "--data-shard", ""), "expected a data shard I/N"),
+        (("join", "RUN", "--hub-token-for", "name"), "OWNER/NAME"),
         (("join", "RUN", "--bind", ""), "expected ip:port"),
         (("join", "RUN", "--keep-gb", "inf"), "inf is not in the range"),
         (("join", "RUN", "--nice", "1000000000"), "is not in the range"),
         (("join", "RUN", "--data", "p.txt"), "p.txt is a named pipe"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
+        (("init", "new", "--data", "p.txt"), "p.txt is a named pipe"),
+        (("eval", "RUN", "--data", "x" * 300), "File name too long"),
         (("inspect", "p.txt"), "p.txt is a named pipe"),
         (("merge", "x", "-o", "p.txt", "--force"), "p.txt is a named pipe"),
         (("status", "x" * 300), "File name too long"),
@@ -206,14 +208,14 @@ def test_loading_dataset_imports_no_torch() -> None:
 
 
 def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None:
-    text = tmp_path / "my text"
+    text = tmp_path / "my text \udcff"
     text.write_text("words of my own, again and again\n" * 400)
     spikemesh.create(tmp_path / "library", preset="tiny", data=text)
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)
     assert code == 0 and f"spikemesh join '{tmp_path / 'of mine'}'" in out
     for name in ("library", "of mine"):
         setup = prepare_join(tmp_path / name, None, {}, prepare_training, model=SPIKING_MODEL)
-        assert setup.training is not None and setup.training.config.data == str(text)
+        assert setup.training is not None and decode_dataset(setup.training.config.data) == text
 
 
 def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from spikemesh.lm.data import Corpus
-from spikemesh.lm.data.corpus import Document
 from spikemesh.lm.layers import BlockSparseLinear
 from spikemesh.lm.train.accumulation import explain_out_of_memory
 from spikemesh.ui.cli.commands.doctor.bench import _Report
+from tests.support.library import list_one_module
 from tests.ui.cli.conftest import Run
 
 PRESET = """
@@ -28,12 +27,11 @@ density = 0.25
 batch_size = 4
 seq_len = 32
 """
-TEXT = Path(json.__file__).read_bytes()
 
 
 @pytest.fixture
 def preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.setattr(Corpus, "standard_library", lambda: Corpus.from_documents([Document("json.py", TEXT)]))
+    monkeypatch.setattr("spikemesh.lm.data.sources.list_standard_library", list_one_module)
     (tmp_path / "blocks.toml").write_text(PRESET)
     return str(tmp_path / "blocks.toml")
 

@@ -47,9 +47,9 @@ def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Pa
     ticket = run("ticket", tmp_path / "one")[1].strip()
     # A local path is only valid on one machine, so the ticket does not include it.
     buckets = [] if bucket.startswith("s3://") else [bucket]
-    with spikemesh.join(ticket, tmp_path / "two", data=text, data_shard="1/2", buckets=buckets, **LOOPBACK) as second:
+    with spikemesh.join(ticket, tmp_path / "two", data=text, buckets=buckets, **LOOPBACK) as second:
         contribute_and_pause(second)  # The bucket is enough to join before the founder starts.
-        with spikemesh.join(tmp_path / "one", data_shard="0/2", **LOOPBACK) as first:
+        with spikemesh.join(tmp_path / "one", **LOOPBACK) as first:
             contribute_and_pause(first)
             wait_until(lambda: have_converged(first, second), lambda: (first.statistics(), second.statistics()))
             all_statistics = [first.statistics(), second.statistics()]

@@ -38,7 +38,7 @@ def make_request(shell: str, line: str) -> dict[str, str]:
         ("admin r", ["retract", "rollback"]),
         ("admin ban run --re", ["--retract"]),
         ("--version jo", ["join"]),
-        ("join run --data-", ["--data-shard"]),
+        ("join run --hub-", ["--hub-token-for"]),
         ("join run --device c", ["cpu", "cuda"]),
         ("join run --threads 9999 --data /dev/null --precision b", ["bf16"]),
         *((f"{command} --preset ", PRESET_NAMES) for command in ("init", "plan", "doctor --bench", "demo")),

@@ -26,8 +26,8 @@ from tests.ui.cli.conftest import Run
 TICKET = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
 
 REAL_WORK = (
-    "spikemesh.lm.data.discovery._list_readers",
-    "spikemesh.lm.data.corpus._iter_stdlib_documents",
+    "spikemesh.lm.data.sources.list_local_files",
+    "spikemesh.lm.data.sources.list_standard_library",
     "spikemesh.lm.model.ModelWeights.from_flat",
     "spikemesh.ui.dashboard.report._sample_current_model",
     "spikemesh.diloco.attached.node.describe_model",
@@ -63,7 +63,7 @@ def forbid_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
 
 
 COMMANDS = {
-    "join run --data-shard 1/999999999": "at most 1,000,000 data shards",
+    "join run --hub-token-for name": "OWNER/NAME",
     "join run --eval-data text.txt --data missing": "missing does not exist",
     "join run --eval-data missing": "missing does not exist",
     "join run --bind 203.0.113.1:0": "an address of this machine",
@@ -106,7 +106,7 @@ def attach(run: str, **options: Any) -> None:
 
 
 CALLS: dict[str, Callable[[], object]] = {
-    "data shards": lambda: spikemesh.join("run", data_shard=(1, 999_999_999)),
+    "OWNER/NAME": lambda: spikemesh.join("run", options={"hub-token-for": "name"}),
     "expected a seed": lambda: spikemesh.create("new", seed=-1),
     "unknown preset": lambda: spikemesh.create("new", preset="huge"),
     "num_rounds = 1000000000000": lambda: spikemesh.create("new", rounds=10**12),

@@ -18,7 +18,7 @@ import torch
 from pyarrow import parquet
 
 import spikemesh
-from spikemesh.lm.data import DocumentStream, documents, extraction
+from spikemesh.lm.data import DocumentStream, formats
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.loading import load_model_file, read_model
@@ -112,15 +112,16 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
 
 @pytest.mark.long
 def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((documents, "BLOCK_BYTES"), (extraction, "READ_BYTES")):
-        monkeypatch.setattr(module, name, 256)
+    for name in ("TEXT_SEGMENT_BYTES", "MAX_LINE_REST_BYTES", "READ_BYTES"):
+        monkeypatch.setattr(formats, name, 256)
     runtime = Runtime(read_model(model))
     peaks = []
     for size in (6000, 30_000):  # Both exceed the sample from which the encoding is detected.
         write_rows(tmp_path / "rows.jsonl", ["ab" * 10] * (size // 10))
         (tmp_path / "long.txt").write_bytes(b"ab " * size)
+        documents = DocumentStream(tmp_path, "body")  # This reads a sample, whose size has a limit of its own.
         tracemalloc.start()
-        score = score_documents(runtime, (document.text for document in DocumentStream.scan(tmp_path, "body")))
+        score = score_documents(runtime, documents)
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
         assert score.num_bytes == 5 * size

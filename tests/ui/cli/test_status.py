@@ -75,13 +75,12 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             ),
         ),
         dataset=DatasetStatistics(
-            path="/home/" + "d" * 90,
-            data_shard="2/4",
+            name="/home/" + "d" * 90,
             num_bytes=10**6,
             num_steps=9,
             num_tokens=5 * 10**5,
             num_trained_bytes=2 * 10**6,
-            coverage=0.86,
+            num_downloaded_bytes=3 * 10**6,
             loss_curve_nats=(LossPoint(1, 3.0), LossPoint(2, 1.5)),
         ),
     )
@@ -107,8 +106,9 @@ def test_output_wraps_without_truncation(
     for expected in (
         "0" * 64,
         "b" * 90 + ":7recordsuploaded,8downloaded;gone",
-        "d" * 90 + ",shard2/4:86%seen",
-        "2.0epochs",
+        "d" * 90 + "(1.00MB",
+        "2.00epochs",
+        "3.00MB",
         "[/red]" + "W" * 26,
         "risenfrom1.443bpbto2.885bpb",
         "spikerate0.093",

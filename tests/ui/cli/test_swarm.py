@@ -39,7 +39,7 @@ def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess
 
 
 def make_worker(root: Path, number: int, text: Path) -> ControlledVolunteer:
-    options = ["--data", str(text), "--data-shard", f"{number % 3}/3", "--bind", "127.0.0.1:0", "--threads", "1"]
+    options = ["--data", str(text), "--bind", "127.0.0.1:0", "--threads", "1"]
     return ControlledVolunteer(root / f"node-{number}", options, step_s=None)
 
 

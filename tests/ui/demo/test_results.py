@@ -6,7 +6,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
@@ -101,4 +100,4 @@ def test_differing_final_digests_fail_the_demo(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         RunFolder(tmp_path / name).write_statistics(make_statistics(OTHER if name == LATE else EQUAL))
     with pytest.raises(SpikemeshError, match="same digest"):
-        evaluate_demo(tmp_path, Corpus.from_documents([Document("a.py", b"import this\n" * 999)]), seed=0)
+        evaluate_demo(tmp_path, Corpus.load(__file__), seed=0)

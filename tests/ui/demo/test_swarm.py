@@ -65,7 +65,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
 
 
 def test_killed_worker_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path: Path) -> None:
-    train_swarm(tmp_path, seed=0, data=None)
+    train_swarm(tmp_path, seed=0, options={})
     assert run.history[:4] == [(0, "start", name) for name in NAMES[:4]]
     assert run.history[4:] == [(40, "kill", KILLED), (50, "start", KILLED), (60, "start", LATE)]
     assert run.percent == 100
@@ -74,5 +74,5 @@ def test_killed_worker_stays_down_for_a_tenth_of_the_run(run: FakeRun, tmp_path:
 def test_differing_digests_fail_only_after_training(run: FakeRun, tmp_path: Path) -> None:
     run.late_digest = OTHER
     with pytest.raises(SpikemeshError, match=f"digests still differ.*{LATE}: {OTHER[:12]}"):
-        train_swarm(tmp_path, seed=0, data=None)
+        train_swarm(tmp_path, seed=0, options={})
     assert run.percent >= 100

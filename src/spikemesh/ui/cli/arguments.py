@@ -21,9 +21,13 @@ import typer
 from typer.core import TyperCommand
 
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.files.hub import is_remote_dataset
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
+
+DATASET_METAVAR = "DATASET"
+"""Marks a parameter that holds a path or a remote dataset. It is a string, because `Path` would alter a URL."""
 
 EMPTY_PATH_ERROR = "expected a file or a folder, got an empty string. Is a shell variable unset?"
 """The error for an empty path argument, which `Path` would otherwise treat as the current directory."""
@@ -85,14 +89,19 @@ class Subcommand(TyperCommand):
         # Parse again to get the raw strings, because after conversion an empty path looks like ".".
         raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
         for parameter in self.params:
-            is_path = parameter.type.name in PATH_TYPES
+            is_path = takes_path(parameter)
             if is_path and "" in _as_sequence(raw_values.get(parameter.name or "")):
                 raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
             for value in _as_sequence(ctx.params.get(parameter.name or "")):
-                problem = find_problem(value, is_path=is_path)
+                is_remote = parameter.metavar == DATASET_METAVAR and is_remote_dataset(str(value))
+                problem = find_problem(value, is_path=is_path and not is_remote)
                 if problem:
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
+
+
+def takes_path(parameter: Any) -> bool:
+    return parameter.type.name in PATH_TYPES or parameter.metavar == DATASET_METAVAR
 
 
 def refuse_options(context: typer.Context, names: Collection[str], reason: str) -> None:
