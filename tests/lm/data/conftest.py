@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.lm.data import files, formats, listing, stream
+from spikemesh.lm.data import files, formats, listing, reader, stream
 from tests.support.dataset_server import DatasetServer, serve_dataset
 
 
@@ -22,6 +22,12 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "TEXT_SEGMENT_BYTES", 5000)
     monkeypatch.setattr(formats, "MAX_SEGMENT_BYTES", 50_000)
     monkeypatch.setattr(stream, "MIX_BYTES", 50_000)
+
+
+@pytest.fixture
+def nothing_held_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put every row into the training text, so that a test can tell whether one was lost."""
+    monkeypatch.setattr(reader, "HELD_OUT_PERCENT", 0)
 
 
 @pytest.fixture

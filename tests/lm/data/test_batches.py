@@ -1,25 +1,25 @@
-"""Tests for encoding a text on demand, and for sampling batches of its tokens."""
+"""Tests for encoding a text on demand, and for cutting its tokens into spans and batches."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, TokenizedText, sample_batch, take_eval_sequences, take_spaced_sequences
-from spikemesh.lm.data.batches import INTERLEAVE_STEPS, sample_tbptt_batch
+from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences, take_spaced_sequences
 from spikemesh.lm.data.documents import ConcatenatedText, FileSlice, Source
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream, SpanStream, TextPieces
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
-from tests.support.tokenizer import TOKENIZER
-
-SPAN_OPTIONS = {"batch_size": 4, "seq_len": 16, "span_sequences": 5}
+from spikemesh.lm.tokenizer.bpe import BLOCK_BYTES
+from tests.support.tokenizer import TOKENIZER, make_tokenizer
 
 LINES = [f"the line {number:04} is in the text because of 語\n".encode() for number in range(600)]
 """Each has the same size and a number of its own, so a sequence shows where it was read."""
@@ -42,6 +42,11 @@ def tokenize(*documents: Source) -> TokenizedText:
 def encode_documents(documents: Sequence[bytes]) -> list[int]:
     """Encode whole documents at once, as a reference."""
     return [token for document in documents if document for token in (END_OF_TEXT, *TOKENIZER.encode(document))]
+
+
+def open_spans(documents: Sequence[bytes], *, seq_len: int, span_sequences: int = 1, seed: int = 0) -> SpanStream:
+    pieces = TextPieces(ConcatenatedText(documents))
+    return SpanStream(pieces, TOKENIZER, seq_len=seq_len, span_sequences=span_sequences, seed=seed)
 
 
 def find_line_numbers(tokens: np.ndarray) -> list[int]:
@@ -76,18 +81,6 @@ def test_text_on_disk_gives_the_tokens_of_text_in_memory(tmp_path: Path) -> None
     assert np.array_equal(on_disk.read(starts, 900), in_memory.read(starts, 900))
 
 
-def test_shard_that_is_cut_from_a_document_is_a_document_of_its_own() -> None:
-    """A sequence that reaches the end of the shard must neither leave it nor run into its start unmarked."""
-    corpus = Corpus((Document("a", TEXT), Document("b", LINES[0])), held_out=())
-    text = bytes(corpus.train_text)
-    start = len(text) // 3
-    stop = 2 * len(text) // 3
-    for index, documents in ((1, [text[start:stop]]), (2, [TEXT[stop:], LINES[0]])):
-        expected = 2 * encode_documents(documents)
-        shard = TokenizedText(corpus.get_shard(index, 3), TOKENIZER)
-        assert shard.read([0], len(expected)).tolist() == [expected]
-
-
 @pytest.mark.parametrize("documents", [[TEXT], [b" the"] * 999], ids=["book", "words"])
 def test_bytes_per_token_is_that_of_the_batches(documents: list[bytes]) -> None:
     expected = sum(map(len, documents)) / len(encode_documents(documents))
@@ -98,9 +91,9 @@ def test_bytes_per_token_is_that_of_the_batches(documents: list[bytes]) -> None:
 def test_odd_datasets_give_full_batches_whose_targets_have_bytes(documents: list[bytes]) -> None:
     """Losses are divided by the bytes of the targets."""
     text = tokenize(*documents)
-    for step in range(0, 40, 7):
-        options = {"seed": 0, "step": step, "batch_size": 3, "seq_len": 2}
-        for batch in (sample_batch(text, **options), sample_tbptt_batch(text, **options, span_sequences=9).tokens):
+    stream = BatchStream(open_spans(documents, seq_len=2, span_sequences=9), batch_size=3)
+    for step in range(20):
+        for batch in (sample_batch(text, seed=0, step=step, batch_size=3, seq_len=2), stream.read_batch().tokens):
             assert batch.shape == (3, 3) and all(TOKENIZER.count_bytes(row[1:]) for row in batch)
     assert take_spaced_sequences(text, num_sequences=3, seq_len=50).shape == (3, 50)
     assert all(TOKENIZER.count_bytes(row[1:]) for row in take_eval_sequences(text, num_sequences=9, seq_len=50))
@@ -111,6 +104,8 @@ def test_empty_text_is_refused() -> None:
         sample_batch(tokenize(b"", b""), seed=0, step=0, batch_size=1, seq_len=2)
     with pytest.raises(DataError):
         take_eval_sequences(tokenize(), num_sequences=1, seq_len=2)
+    with pytest.raises(DataError):
+        open_spans([], seq_len=2).read_span()
 
 
 def test_batch_depends_only_on_seed_and_step() -> None:
@@ -133,45 +128,113 @@ def test_eval_sequences_span_the_text_and_repeat_little_of_it() -> None:
     assert short.tolist() == [encode_documents(LINES[:1])]
 
 
-@pytest.mark.parametrize("documents", [LINES, [TEXT]], ids=["lines", "book"])
-def test_sequences_of_a_span_continue_each_other_token_for_token(documents: list[bytes]) -> None:
-    """The spans are longer than the blocks in which text is encoded, and the blocks' size depends on the position."""
-    text = tokenize(*documents)
-    options = {"seed": 3, "batch_size": 2, "seq_len": 500, "span_sequences": 4}
-    batches = [sample_tbptt_batch(text, step=1 + number * INTERLEAVE_STEPS, **options) for number in range(8)]
-    resets = np.stack([batch.resets for batch in batches], 1)
-    assert [np.flatnonzero(row).tolist() for row in resets] == [[0, 4], [2, 6]], "the rows are staggered"
-    repeated_text = 2 * encode_documents(documents)
-    for row, first in ((0, 0), (0, 4), (1, 2)):
-        sequences = np.stack([batch.tokens[row] for batch in batches[first : first + 4]])
-        assert np.array_equal(sequences[:-1, -1], sequences[1:, 0])
-        span = sequences[:, :-1].flatten()[10:]  # A span may start within a word, which then has other tokens.
-        assert span.astype(np.int64).tobytes() in np.array(repeated_text, np.int64).tobytes()
+# Spans and training batches
+
+DOCUMENTS = st.lists(st.binary(max_size=9) | st.lists(st.sampled_from(LINES), max_size=30).map(b"".join), max_size=9)
 
 
-@pytest.mark.parametrize("documents", [LINES, [TEXT], [line[8:13] for line in LINES]], ids=["lines", "book", "words"])
-def test_epoch_reads_nearly_all_text_once(documents: list[bytes]) -> None:
-    """Sampling with replacement would miss 37 % of the lines."""
-    text = tokenize(*documents)
-    num_steps = len(encode_documents(documents)) // 150
+@given(DOCUMENTS, st.integers(0, 300), st.integers(1, 300), st.sampled_from([64, 1000, BLOCK_BYTES]))
+def test_offsets_are_those_of_the_tokens_of_the_whole_text(
+    documents: list[bytes], first_token: int, stride: int, block_bytes: int
+) -> None:
+    sizes = [len(TOKENIZER.decode([token])) for token in encode_documents(documents)]
+    starts = np.cumsum([0, *sizes])[:-1]
+    with mock.patch("spikemesh.lm.data.batches.BLOCK_BYTES", block_bytes):
+        assert tokenize(*documents).find_offsets(first_token, stride).tolist() == starts[first_token::stride].tolist()
+
+
+NUMBERED = [chr(0x4E00 + number).encode() for number in range(300)]
+NUMBERING_TOKENIZER = make_tokenizer(NUMBERED)
+"""Merges each of these characters into one token, so that a token shows where it was read."""
+
+
+@settings(max_examples=30)
+@given(st.integers(1, 30), st.integers(1, 3), st.integers(1, 300), st.integers(0, 99))
+def test_epoch_reads_each_token_once_apart_from_one_span(
+    seq_len: int, span_sequences: int, document_tokens: int, seed: int
+) -> None:
+    """The last span continues at the start of the text, where it may fall short of the first span or overlap it."""
+    starts = range(0, len(NUMBERED), document_tokens)
+    text = ConcatenatedText([b"".join(NUMBERED[start : start + document_tokens]) for start in starts])
+    stream = SpanStream(
+        TextPieces(text), NUMBERING_TOKENIZER, seq_len=seq_len, span_sequences=span_sequences, seed=seed
+    )
     counts = Counter[int]()
-    for step in range(num_steps):
-        batch = sample_tbptt_batch(text, seed=1, step=step, batch_size=1, seq_len=150, span_sequences=1)
-        counts.update(find_line_numbers(batch.tokens[0]))
-    assert Counter(counts.values())[1] > 0.88 * len(LINES)
+    while not counts or stream.position.open_pieces:
+        counts.update(stream.read_span()[1:].tolist())
+    times_read = [counts[NUMBERING_TOKENIZER.encode(character).item()] for character in NUMBERED]
+    span_tokens = seq_len * span_sequences
+    assert max(times_read) <= 2 and set(times_read[2 * span_tokens :]) == {1}
 
 
-@pytest.mark.parametrize("num_spans", [24, 29, 30])
-def test_each_epoch_reads_every_span_once_and_moves_the_boundaries(num_spans: int) -> None:
-    text = TokenizedText(np.arange(8 * (num_spans + 1), dtype=np.uint8), Tokenizer())  # Each token is its own offset.
-    steps = range(2 * num_spans)
-    batches = [sample_tbptt_batch(text, seed=2, step=s, batch_size=1, seq_len=8, span_sequences=1) for s in steps]
-    first, second = np.sort(np.reshape([batch.tokens[0, 0] for batch in batches], (2, num_spans)))
-    assert set(np.diff(first)) == set(np.diff(second)) == {8} and first[0] != second[0]
+def test_each_epoch_cuts_the_text_at_other_places() -> None:
+    stream = SpanStream(TextPieces(np.arange(240, dtype=np.uint8)), Tokenizer(), seq_len=24, seed=2)
+    last_tokens = defaultdict[int, set[int]](set)  # Each token is its own offset.
+    for _ in range(40):
+        token = stream.read_span()[-1]
+        last_tokens[stream.position.epoch].add(token)
+    assert last_tokens[0].isdisjoint(last_tokens[1])
+
+
+@pytest.mark.parametrize("documents", [LINES, [TEXT]], ids=["lines", "book"])
+def test_span_has_the_tokens_of_the_whole_text(documents: list[bytes]) -> None:
+    """The spans are longer than the blocks in which text is encoded, and the blocks' size depends on the position."""
+    stream = open_spans(documents, seq_len=500, span_sequences=4)
+    repeated_text = np.array(2 * encode_documents(documents), np.int64).tobytes()
+    for _ in range(9):
+        span = stream.read_span()
+        assert len(span) == 2001
+        assert span[10:].astype(np.int64).tobytes() in repeated_text  # Within a word, the first tokens may differ.
+
+
+@settings(max_examples=15)
+@given(st.integers(1, 4), st.integers(1, 4), st.integers(0, 99))
+def test_rows_continue_their_spans_and_reset_where_one_starts(batch_size: int, span_sequences: int, seed: int) -> None:
+    options = {"seq_len": 20, "span_sequences": span_sequences, "seed": seed}
+    stream = BatchStream(open_spans([TEXT], **options), batch_size)
+    twin = open_spans([TEXT], **options)
+    unread = dict[tuple[int, int], list[int]]()  # The rest of each row's span, by the step that must continue it.
+    for step in range(INTERLEAVE_STEPS * (span_sequences + 1)):
+        batch = stream.read_batch()
+        for row, sequence in enumerate(batch.tokens.tolist()):
+            span = unread.pop((step, row), [])
+            assert batch.resets[row] == (len(span) <= 1)
+            if batch.resets[row]:
+                span = twin.read_span().tolist()
+            if step < INTERLEAVE_STEPS:
+                span = span[20 * (row * span_sequences // batch_size) :]
+            assert sequence == span[:21]
+            unread[step + INTERLEAVE_STEPS, row] = span[20:]
+
+
+def test_rows_reset_at_different_steps() -> None:
+    """If all rows started their spans together, the loss would jump at regular intervals."""
+    stream = BatchStream(open_spans([TEXT], seq_len=10, span_sequences=4), batch_size=8)
+    num_resets = [stream.read_batch().resets.sum() for _ in range(6 * INTERLEAVE_STEPS)]
+    assert set(num_resets[:INTERLEAVE_STEPS]) == {8} and set(num_resets[INTERLEAVE_STEPS:]) == {2}
 
 
 def test_short_text_gives_shorter_spans() -> None:
-    text = tokenize(b" the" * 40)
-    for step in range(9):
-        batch = sample_tbptt_batch(text, seed=0, step=step, **SPAN_OPTIONS)
-        assert batch.tokens.shape == (4, 17) and batch.resets.sum() == 2
+    assert len(open_spans([b" the" * 40], seq_len=16, span_sequences=5).read_span()) == 2 * 16 + 1
+
+
+@settings(max_examples=10)
+@given(st.sets(st.integers(0, 80), min_size=1))
+def test_timeout_in_the_middle_of_a_batch_loses_nothing(timeouts: set[int]) -> None:
+    spans = open_spans([TEXT], seq_len=10, span_sequences=2)
+    wait_until_ready = spans.wait_until_ready
+    calls = count()
+
+    def wait_or_time_out(timeout_s: float | None = None) -> bool:
+        times_out = timeout_s is not None and next(calls) in timeouts
+        return not times_out and wait_until_ready()
+
+    stream = BatchStream(spans, batch_size=4)
+    twin = BatchStream(open_spans([TEXT], seq_len=10, span_sequences=2), batch_size=4)
+    num_timeouts = 0
+    with mock.patch.object(spans, "wait_until_ready", wait_or_time_out):
+        for _ in range(5 * INTERLEAVE_STEPS):
+            while not stream.wait_until_ready(0.0):
+                num_timeouts += 1
+            np.testing.assert_equal(stream.read_batch(), twin.read_batch())
+    assert num_timeouts == len(timeouts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,23 +13,25 @@ import pandas
 import pyarrow as pa
 import pytest
 from pyarrow import ipc, parquet
-from spikemesh.lm.data.discovery import Document
 
 from spikemesh.errors import DataError, MissingPackage
-from spikemesh.lm.data import Corpus, DocumentStream, hub
-from spikemesh.lm.dataset import describe_dataset
-from spikemesh.run.config.node_config import NodeConfig, decode_path, make_dataset_options
+from spikemesh.lm.data import Corpus, DocumentStream
+from spikemesh.lm.dataset_setup import describe_corpus
+from tests.support.dataset_server import REPO, DatasetServer
+from tests.support.datasets import to_parquet
 
 GERMAN = "Über den Wolken muß die Freiheit wohl grenzenlos sein.\n" * 700
 CHINESE = "春眠不觉晓，处处闻啼鸟。" * 1001
 
 
-def get_texts(documents: Iterable[Document]) -> list[str]:
-    return [bytes(document.text).decode() for document in documents]
+def get_splits(corpus: Corpus) -> list[list[str]]:
+    """Return the documents that are trained on, and those that are held out."""
+    texts = (corpus.train_text, corpus.held_out_text)
+    return [[bytes(document).decode() for document in text.documents] for text in texts]
 
 
 def read(path: Path | str, column: str = "text") -> list[str]:
-    return get_texts(DocumentStream.scan(path, column))
+    return [document.decode() for document in DocumentStream(path, column)]
 
 
 def write_files(folder: Path, files: Mapping[str, str | bytes]) -> None:
@@ -73,8 +75,10 @@ def test_unusable_data_is_not_replaced_by_its_readme(tmp_path: Path, name: str, 
 
 
 def test_skipped_text_is_reported_before_other_files(tmp_path: Path) -> None:
-    write_files(tmp_path, {".hidden": "x", "a.txt": GERMAN, "b.png": bytes(10**6), "c.txt": GERMAN.encode("latin-1")})
-    assert list(Corpus.load(tmp_path).skipped) == ["c.txt", ".hidden", "b.png"]
+    latin = GERMAN[:999].encode("latin-1")
+    write_files(tmp_path, {".hidden": "x", "a.txt": GERMAN, "b.png": bytes(10**6), "c.txt": latin})
+    first, *others = Corpus.load(tmp_path).skipped
+    assert first == "c.txt" and sorted(others) == [".hidden", "b.png"]
 
 
 ROWS = [{"id": 1, "text": 'a, "b"\nc'}, {"id": 2, "text": None}, {"id": 3, "text": "é"}]
@@ -119,8 +123,16 @@ def test_only_parquet_and_arrow_need_an_extra(tmp_path: Path, monkeypatch: pytes
     parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "c.parquet")
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     assert read(tmp_path / "a.txt") + read(tmp_path / "b.jsonl.gz") == ["plain", "row"]
-    with pytest.raises(MissingPackage, match=r"\[text\]"):
+    with pytest.raises(DataError, match=r"\[text\]"):
         read(tmp_path / "c.parquet")
+
+
+def test_parquet_file_is_recognized_by_its_content_and_suggests_its_column(tmp_path: Path) -> None:
+    path = tmp_path / "train-00000"
+    parquet.write_table(pa.table({"id": [1, 2], "body": ["one", None]}), path)
+    assert read(path, "body") == ["one"]
+    with pytest.raises(DataError, match=r"'text' \(its columns are 'id', 'body'.* such as 'body'"):
+        Corpus.load(path)
 
 
 PARTS = [{"type": "image_url", "image_url": {"url": "x"}}, {"type": "text", "text": "Hi"}]
@@ -145,13 +157,13 @@ def test_own_splits_are_respected(tmp_path: Path, names: tuple[str, str, str]) -
     write_files(tmp_path, dict(zip(names, ("learn " * 99, "tune", "score"), strict=True)))
     write_files(tmp_path, {"README.md": GERMAN, "load.py": "pass"})
     corpus = Corpus.load(tmp_path)
-    assert (get_texts(corpus.train), get_texts(corpus.held_out)) == (["learn " * 99], ["tune"])
+    assert get_splits(corpus) == [["learn " * 99], ["tune"]]
     assert corpus.skipped.keys() == {"README.md", "load.py", names[2]}
-    assert "validation split" in str(describe_dataset(corpus))
+    assert describe_corpus(corpus).fields["has_validation_split"]
     assert read(tmp_path) == ["score"] and read(tmp_path / names[0]) == ["learn " * 99]
     (tmp_path / names[1]).unlink()
-    corpus = Corpus.load(tmp_path)
-    assert {d.name for d in corpus.train + corpus.held_out} == {names[0]} and not corpus.has_validation_split
+    (train,), (held_out,) = get_splits(Corpus.load(tmp_path))
+    assert train + held_out == "learn " * 99
 
 
 @pytest.mark.parametrize(
@@ -163,7 +175,7 @@ def test_ordinary_files_are_not_taken_for_splits(tmp_path: Path, names: tuple[st
     assert not Corpus.load(tmp_path).skipped
 
 
-# Datasets that the `datasets` library writes or streams
+# Datasets that the `datasets` library writes, or that are on the Hub
 
 SPLITS = {split: [f"{split} {number}" for number in range(5)] for split in ("train", "validation", "test")}
 
@@ -182,7 +194,7 @@ def test_folder_from_save_to_disk(datasets: Any, tmp_path: Path) -> None:
     datasets.DatasetDict(splits).save_to_disk(tmp_path)
     datasets.load_from_disk(tmp_path / "train").map(lambda row: {"text": row["text"].upper()})  # writes a cache file
     corpus = Corpus.load(tmp_path)
-    assert [get_texts(corpus.train), get_texts(corpus.held_out), read(tmp_path)] == list(SPLITS.values())
+    assert [*get_splits(corpus), read(tmp_path)] == list(SPLITS.values())
     assert read(tmp_path / "train") == SPLITS["train"]
 
 
@@ -192,23 +204,14 @@ def test_chat_turns_of_mixed_layout_in_arrow(datasets: Any, tmp_path: Path) -> N
     assert read(tmp_path / "saved", "turns") == ["user: Hi\n\nbot: Yes?\n"]
 
 
-def test_dataset_is_streamed_by_name(datasets: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for split, texts in SPLITS.items():
-        parquet.write_table(pa.table({"body": texts}), tmp_path / f"{split}-00000-of-00001.parquet")
-    config = NodeConfig().with_options(make_dataset_options(Path(f"hf:{tmp_path}:default"), "body"))
-    name = decode_path(config.data)
-    corpus = Corpus.load(name, column="body")
-    assert [get_texts(corpus.train), get_texts(corpus.held_out), read(name, "body")] == list(SPLITS.values())
-    monkeypatch.setattr(hub, "MAX_SPLIT_BYTES", 14)
-    corpus = Corpus.load(name, column="body")
-    assert get_texts(corpus.train) == ["train 0", "train 1"] and "download" in corpus.skipped["train from row 3"]
-    with pytest.raises(DataError, match=r"cannot open hf:.*'other' not found"):
-        Corpus.load(f"hf:{tmp_path}:other")
+def test_splits_of_a_hub_dataset_are_respected(server: DatasetServer) -> None:
+    server.files = {f"data/{split}-00000-of-00001.parquet": to_parquet(texts) for split, texts in SPLITS.items()}
+    assert [*get_splits(Corpus.load(f"hf:{REPO}")), read(f"hf:{REPO}")] == list(SPLITS.values())
 
 
 def test_hub_name_needs_its_prefix_and_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "datasets", None)
+    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
     with pytest.raises(DataError, match="use hf:owner/name"):
         Corpus.load("owner/name")
-    with pytest.raises(MissingPackage, match=r"\[datasets\]"):
+    with pytest.raises(MissingPackage, match=r"\[text\]"):
         Corpus.load("hf:owner/name")

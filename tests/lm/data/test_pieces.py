@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import formats, listing, pieces
+from spikemesh.lm.data import Corpus, formats, listing, reader
 from spikemesh.lm.data.files import RangeFile, Retrier
 from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
 from tests.support.datasets import (
@@ -82,7 +82,7 @@ def test_damage_anywhere_raises_only_data_errors(name: str) -> None:
             read_range(bytes(data), name, range(len(data)))
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_pieces", "nothing_held_out")
 def test_bad_rows_and_files_cost_only_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "MAX_ROW_BYTES", 9000)
     bad_lines = [b'{"text": "cut\n', b'{"body": "x"}\n', b"[" * 5000 + b"\n", b"\xff\n", b"x" * 30_000 + b"\n"]
@@ -98,8 +98,8 @@ def test_bad_rows_and_files_cost_only_themselves(tmp_path: Path, monkeypatch: py
     (data / "gone.txt").unlink()
     numbers = read_numbers(cache)
     assert numbers == list(range(len(numbers))) and 2700 < len(numbers) < 3000
-    assert cache.skipped.num_rows == len(bad_lines)
-    assert cache.skipped.files == files.keys() - {"a.jsonl"}
+    assert cache.reader.skipped.num_rows == len(bad_lines)
+    assert cache.reader.skipped.files.keys() == files.keys() - {"a.jsonl"}
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -115,7 +115,7 @@ def test_dataset_with_a_wrong_column_is_refused_long_before_its_end(tmp_path: Pa
             cache.load(index)
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_pieces", "nothing_held_out")
 @pytest.mark.parametrize("num_missing", [10, 30])
 def test_only_a_majority_of_missing_files_ends_the_reading(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_missing: int
@@ -144,36 +144,25 @@ def test_range_within_a_long_line_reads_little(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_decompression_bomb_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "MAX_PIECE_BYTES", 3 << 20)
+    monkeypatch.setattr(reader, "MAX_PIECE_BYTES", 3 << 20)
     bomb = gzip.compress(b"a" * (1 << 20)) * 10_000
     cache = open_cache(write_files(tmp_path / "data", {"a.gz": bomb[: 1 << 22]}), tmp_path / "cache")
-    assert 0 < len(cache.load(0).train) <= 3 << 20 and cache.skipped.files == {"a.gz"}
+    assert 0 < len(cache.load(0)) <= 3 << 20 and cache.reader.skipped.files.keys() == {"a.gz"}
 
 
 @pytest.mark.usefixtures("small_pieces")
 def test_held_out_rows_depend_on_neither_the_files_nor_the_pieces(tmp_path: Path) -> None:
+    """Adding, repeating or converting rows does not move any row into or out of the training text."""
     held_out = []
-    for name, rows in (("a.jsonl", ROWS), ("a.parquet", 2 * ROWS[::-1])):
-        cache = open_cache(write_files(tmp_path / name, {name: ENCODERS[name](rows)}), tmp_path / "cache")
-        loaded = [cache.load(index) for index in range(len(cache))]
-        held_out.append({number for piece in loaded for number in find_numbers(bytes(piece.held_out))})
-        assert held_out[-1].isdisjoint(number for piece in loaded for number in find_numbers(bytes(piece.train)))
+    for name, rows in (("a.jsonl", ROWS), ("a.parquet", 2 * ROWS[::-1] + make_rows(range(3000, 3500)))):
+        data = write_files(tmp_path / name, {name: ENCODERS[name](rows)})
+        numbers = set(find_numbers(bytes(Corpus.load(data, min_bytes=10**9).held_out_text)))
+        assert numbers.isdisjoint(read_numbers(open_cache(data, tmp_path / "cache")))
+        held_out.append(numbers & set(range(3000)))
     assert held_out[0] == held_out[1] and 100 < len(held_out[0]) < 200
 
 
-@pytest.mark.parametrize(("num_files", "num_rows"), [(1, 1), (1, 900), (12, 20), (300, 1)])
-def test_a_little_is_held_out_of_the_smallest_dataset(tmp_path: Path, num_files: int, num_rows: int) -> None:
-    files = {f"{n}.txt": to_text(ROWS[n * num_rows : (n + 1) * num_rows]) for n in range(num_files)}
-    piece = open_cache(write_files(tmp_path / "data", files), tmp_path / "cache").load(0)
-    assert 0.02 < len(piece.held_out) / sum(map(len, files.values())) < 0.1
-
-
-def test_nothing_is_held_out_beside_a_validation_split(tmp_path: Path) -> None:
-    files = {"train.txt": to_text(ROWS[:9]), "valid.txt": b"tune", "test.txt": b"score", "README.md": b"read"}
-    piece = open_cache(write_files(tmp_path / "data", files), tmp_path / "cache").load(0)
-    assert bytes(piece.train) == files["train.txt"] and not len(piece.held_out)
-
-
+@pytest.mark.usefixtures("nothing_held_out")
 def test_cache_notices_damage_and_edits(tmp_path: Path) -> None:
     data = write_files(tmp_path / "data", {"a.jsonl": to_json_lines(ROWS[:300])})
     folder = tmp_path / "cache"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import random
 import socket
+import zlib
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -13,11 +14,14 @@ import msgspec
 import pytest
 
 from spikemesh.errors import DataError, DataUnavailable, InvalidData
-from spikemesh.lm.data.files import DatasetFiles, Retrier, Stopped
+from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier, Stopped
 from spikemesh.lm.data.http import Client, FileMissing
-from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing, Origin, Web, decode_listing, encode_listing
+from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing, Origin, Web
 from spikemesh.lm.data.pieces import PieceCache
+from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
+from spikemesh.lm.dataset import RunDataset, encode_run_dataset, read_run_dataset
+from spikemesh.utils.files.hub import join_locations
 from tests.s3_server import s3_server, use_s3
 from tests.support.dataset_server import COMMIT, CUT_SHORT, REPO, DatasetServer, serve_dataset
 from tests.support.datasets import (
@@ -29,12 +33,20 @@ from tests.support.datasets import (
     to_parquet,
     write_files,
 )
+from tests.support.sim.fixtures import GENESIS
+
+pytestmark = pytest.mark.usefixtures("nothing_held_out")
 
 FILES = {f"part-{n:02}.jsonl": to_json_lines(make_rows(range(100 * n, 100 * n + 100))) for n in range(4)}
 
 
 def append_hash(server: DatasetServer, name: str) -> str:
     return f"{server.get_url(name)}#sha256={hashlib.sha256(server.files[name]).hexdigest()}"
+
+
+def read_listing(description: bytes) -> object:
+    """Return the listing that a worker finds in a run whose genesis has this description of its dataset."""
+    return read_run_dataset(msgspec.structs.replace(GENESIS, dataset=description)).source
 
 
 # Listing
@@ -64,8 +76,9 @@ def test_hub_config_selects_files_and_splits(
 ) -> None:
     server.files = dict.fromkeys([*HUB_FILES, ".gitattributes", "data/a/.hidden"], b"x")
     server.configs = CONFIGS
-    listing = list_dataset([f"hf:{REPO}{config}"], "text").listing
-    assert listing.origin == Hub(REPO, COMMIT) and decode_listing(encode_listing(listing)) == listing
+    listing = list_dataset(f"hf:{REPO}{config}").listing
+    assert listing.origin == Hub(REPO, COMMIT)
+    assert read_listing(encode_run_dataset(RunDataset(source=listing))) == listing
     assert [HUB_FILES.index(file.name) for file in listing.train] == train
     assert [HUB_FILES.index(file.name) for file in listing.validation] == validation
     assert not server.num_sent_bytes
@@ -88,7 +101,7 @@ def test_listing_says_what_is_wrong(server: DatasetServer, locations: list[str],
     server.files = FILES
     server.configs = CONFIGS
     with pytest.raises(DataError, match=message):
-        list_dataset([location.replace("URL", server.url) for location in locations], "text")
+        list_dataset(join_locations([location.replace("URL", server.url) for location in locations]))
 
 
 @pytest.mark.parametrize(
@@ -109,8 +122,9 @@ def test_listing_says_what_is_wrong(server: DatasetServer, locations: list[str],
     ],
 )
 def test_hostile_listing_is_refused(origin: Origin, file: DataFile) -> None:
+    dataset = RunDataset(source=Listing(origin=origin, column="text", train=(file,)))
     with pytest.raises(InvalidData):
-        decode_listing(msgspec.msgpack.encode(Listing(origin=origin, column="text", train=(file,))))
+        read_listing(zlib.compress(msgspec.msgpack.encode(dataset)))
 
 
 # Where requests go
@@ -126,14 +140,17 @@ def test_private_address_is_never_contacted(host: str, monkeypatch: pytest.Monke
         pass
 
 
-def test_redirects_are_checked_and_lose_the_token(server: DatasetServer, tmp_path: Path) -> None:
+def test_redirects_are_checked_and_lose_the_token(
+    server: DatasetServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HF_TOKEN", "secret")
     server.files = FILES
-    listing = list_dataset([f"hf:{REPO}"], "text").listing
+    listing = list_dataset(f"hf:{REPO}").listing
     server.requests.clear()
 
     def read(*, allows_private: bool) -> list[int]:
-        files = DatasetFiles(listing, Retrier(2), allows_private=allows_private, hub_token="secret")
-        return read_numbers(PieceCache(files, tmp_path))
+        files = DatasetFiles(listing, Retrier(2), Permissions(private_addresses=allows_private, hub_repo=REPO))
+        return read_numbers(PieceCache(PieceReader(files), tmp_path))
 
     server.download_url = f"file://{tmp_path}"
     with pytest.raises(DataError, match="not an HTTP URL"):
@@ -172,14 +189,14 @@ def test_changed_file_is_never_read(server: DatasetServer, tmp_path: Path, is_ha
     cache = open_cache(urls, tmp_path)
     server.files["part-03.jsonl"] = FILES["part-03.jsonl"].replace(b"<399>", b"<666>")
     assert read_numbers(cache) == list(range(300))
-    assert cache.skipped.files == {server.get_url("part-03.jsonl")}
+    assert cache.reader.skipped.files.keys() == {server.get_url("part-03.jsonl")}
 
 
 def test_server_without_ranges_needs_a_hash(server: DatasetServer) -> None:
     server.files = FILES
     server.has_ranges = False
     with pytest.raises(DataError, match="Append #sha256"):
-        list_dataset([server.get_url("part-00.jsonl")], "text")
+        list_dataset(server.get_url("part-00.jsonl"))
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -192,7 +209,7 @@ def test_nothing_is_lost_if_a_third_of_the_requests_fail(server: DatasetServer, 
     rng = random.Random(0)
     server.fail = lambda _: rng.choice([502, 429, CUT_SHORT]) if rng.random() < 1 / 3 else None
     assert read_numbers(cache) == list(range(4500))
-    assert not cache.skipped.examples
+    assert not cache.reader.skipped.examples
 
 
 @pytest.mark.parametrize("status", [403, 404, 503])
@@ -220,7 +237,7 @@ def test_broken_file_is_skipped_and_tried_again_later(server: DatasetServer, tmp
     assert read_numbers(cache) == list(range(300))
     server.fail = lambda _: None
     assert read_numbers(cache) == list(range(400))
-    assert b'"text"' not in bytes(cache.load(0).train), "the query does not hide the format"
+    assert b'"text"' not in bytes(cache.load(0)), "the query does not hide the format"
 
 
 def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:
@@ -230,7 +247,7 @@ def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:
     with pytest.raises(DataUnavailable):
         cache.load(0)
     (tmp_path / "unplugged").rename(data)
-    assert read_numbers(cache) == list(range(400)) and not cache.skipped.files
+    assert read_numbers(cache) == list(range(400)) and not cache.reader.skipped.files
 
 
 def test_stop_ends_an_endless_outage_within_pyarrow(server: DatasetServer, tmp_path: Path) -> None:

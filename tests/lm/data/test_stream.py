@@ -21,7 +21,7 @@ ROWS = make_rows(range(4000))
 
 
 def open_stream(cache: PieceCache, seed: int = 0, position: Position | None = None) -> SpanStream:
-    return SpanStream(cache, TOKENIZER, span_tokens=400, seed=seed, position=position)
+    return SpanStream(cache, TOKENIZER, seq_len=400, seed=seed, position=position)
 
 
 def read(stream: SpanStream, num_spans: int) -> list[bytes]:
@@ -104,7 +104,7 @@ def test_workers_that_cover_a_tenth_of_one_file_overlap_little(tmp_path: Path) -
     numbers = []
     cache = open_cache(data, tmp_path / "cache")
     for seed in range(40):
-        stream = SpanStream(cache, Tokenizer(), span_tokens=30, seed=seed)
+        stream = SpanStream(cache, Tokenizer(), seq_len=30, seed=seed)
         numbers += find_numbers(b" ".join(read(stream, 50)))
         wait_for_prefetch(stream)
     assert 0.02 < 1 - len(set(numbers)) / len(numbers) < 0.08
@@ -134,7 +134,7 @@ def test_open_pieces_bridge_an_outage(server: DatasetServer, tmp_path: Path) -> 
     read(stream, 1)
     server.fail = lambda _: 503
     num_spans = 0
-    while stream.is_ready(1):
+    while stream.wait_until_ready(0.0):
         num_spans += len(read(stream, 1))
     assert 100 < num_spans < 300
     server.fail = lambda _: None
