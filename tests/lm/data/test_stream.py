@@ -74,7 +74,9 @@ def test_restarts_neither_repeat_nor_skip_a_span(data: Path, tmp_path: Path, los
     assert Counter(spans) == Counter(expected)
 
 
-def test_small_dataset_gives_the_same_spans_for_the_same_seed(data: Path, tmp_path: Path) -> None:
+def test_small_dataset_gives_the_same_spans_for_the_same_seed(tmp_path: Path) -> None:
+    data = write_files(tmp_path / "data", {"a.jsonl": to_json_lines(ROWS[:300])})
+
     def read_spans(seed: int) -> list[bytes]:
         return read(open_stream(open_cache(data, tmp_path / "cache"), seed), 20)
 

@@ -28,14 +28,19 @@ def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config
     # Products of different sizes round differently, which can flip a spike in float32.
     model = initialize(config, sample, seed=2).double()
     train_config = TrainConfig(batch_size=1, seq_len=40, tbptt_sequences=3)
-    runner = TBPTTRunner(stream_batches(documents, config.tokenizer, train_config, seed=0), train_config)
+    batches = stream_batches(documents, config.tokenizer, train_config, seed=0)
     twin = stream_batches(documents, config.tokenizer, train_config, seed=0)
+    runner = TBPTTRunner(batches, train_config)
     optimizer = AdamW(model, train_config)
-    num_steps = 3 * INTERLEAVE_STEPS
-    for first_step in (0, num_steps):
-        steps = range(first_step, first_step + num_steps)
-        reports = [runner.train_step(model, optimizer, step, 0.0) for step in steps][::INTERLEAVE_STEPS]
-        sequences = [twin.read_batch().tokens for _ in steps][::INTERLEAVE_STEPS]
+    for steps in INTERLEAVE_STEPS * np.arange(6).reshape(2, 3):
+        reports = []
+        sequences = []
+        for step in steps.tolist():
+            reports.append(runner.train_step(model, optimizer, step, 0.0))
+            sequences.append(twin.read_batch().tokens)
+            for _ in range(INTERLEAVE_STEPS - 1):  # The steps in between would train on other spans.
+                batches.read_batch()
+                twin.read_batch()
         span = np.concatenate([sequences[0][:, :1], *(sequence[:, 1:] for sequence in sequences)], 1)
         num_bytes = len(config.tokenizer.decode(span[0, 1:]))
         assert END_OF_TEXT in span and num_bytes != 120

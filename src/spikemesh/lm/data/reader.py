@@ -18,6 +18,7 @@ from spikemesh.lm.data.encoding import NotText
 from spikemesh.lm.data.files import DatasetFiles
 from spikemesh.lm.data.formats import iter_rows, widen_to_large_segments
 from spikemesh.lm.data.http import Unreadable
+from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
 
 MAX_UNSPLIT_BYTES = 64 << 10
@@ -220,6 +221,7 @@ class PieceReader:
             return
         num_rows = 0
         num_good_rows = 0
+        num_empty_rows = 0
         try:
             with self.files.open(file, self._scratch_folder) as opened:
                 for row in iter_rows(opened, file.path, offsets, self.files.listing.column):
@@ -229,6 +231,7 @@ class PieceReader:
                     text = row if isinstance(row, bytes) else b""
                     num_rows += 1
                     num_good_rows += bool(text)
+                    num_empty_rows += row == b""
                     yield text
         except DataUnavailable:
             raise
@@ -241,7 +244,10 @@ class PieceReader:
             if isinstance(error, NotText) and isinstance(self.files.listing.origin, Folder):
                 return  # A user's folder may also hold images and the like, which were never meant as text.
             num_rows += 1
-        self._usability.add_rows(len(offsets), num_rows, num_good_rows)
+        if num_good_rows:  # Many good datasets have empty rows. Only a part without any text suggests a wrong column.
+            num_rows -= num_empty_rows
+        if not is_description(file.path):  # A long README must not hide that the data beside it is unusable.
+            self._usability.add_rows(len(offsets), num_rows, num_good_rows)
 
     def _skip_file(self, file: DataFile, reason: DataError) -> None:
         self.skipped.files[file.name] = reason.problem

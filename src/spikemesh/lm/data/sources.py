@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -44,7 +45,8 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
     origin: Origin
     if is_url(location):
         origin = Web()
-        files = pin_urls(str(location).split(), Retrier.for_waiting_user())
+        patterns = re.split(r"\s+(?=\w+://)", str(location).strip())  # The key of an S3 object may contain spaces.
+        files = pin_urls(patterns, Retrier.for_waiting_user())
     elif is_hub_dataset(location):
         origin, files, splits = list_hub_files(str(location), Retrier.for_waiting_user())
     else:
