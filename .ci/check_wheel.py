@@ -191,7 +191,7 @@ def check_two_nodes() -> None:
 def check_training() -> None:
     folder = RunFolder(Path("trained"))
     run_command(
-        "init", folder.path, "--preset", "tiny", "--set", "model.vocab_size=320", "--rounds", "3", "--data", TEXT
+        "init", folder.path, "--preset", "tiny", "--set", "model.vocab_size=320", "--tokens", "1536", "--data", TEXT
     )
     assert read_model_config(folder.read_genesis()).merges, "no tokenizer was learned"
     initial_loss = measure_bits_per_byte(folder.path)

@@ -22,6 +22,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from tests import hang
+from tests.run.moderated import add_update, make_noise
+from tests.support.budget import TINY_ROUND, TINY_STEP
 
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 DATA = Path(asyncio.__file__).parent
@@ -43,7 +45,7 @@ def have_converged(stats: list[Any]) -> bool:
 def test_three_nodes_train_one_model(tmp_path: Path) -> None:
     """Each node joins through the one before it. The second runs in another process."""
     folders = [tmp_path / str(number) for number in range(3)]
-    run = spikemesh.create(folders[0], preset="tiny", rounds=3, data=DATA)
+    run = spikemesh.create(folders[0], preset="tiny", tokens=9 * TINY_ROUND, data=DATA)
     spawn = multiprocessing.get_context("spawn")
     tickets = spawn.Queue()
     stop = spawn.Event()
@@ -85,7 +87,7 @@ def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pyt
     for owner, functions in names.items():
         for name in functions:
             record_thread(owner, name)
-    spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, overrides={"train.inner_steps": 2})
+    spikemesh.create(tmp_path / "run", preset="tiny", tokens=4 * TINY_STEP, overrides={"train.inner_steps": 2})
     with spikemesh.join(tmp_path / "run", **OPTIONS) as run:
         run.wait()
     assert all(used == threads["__init__"] for used in threads.values())
@@ -131,10 +133,12 @@ def test_workers_with_the_default_options_read_different_batches(
 
     monkeypatch.setattr(tbptt, "sample_batch", record_batch)
     overrides = {"train.inner_steps": 1, "train.tbptt_sequences": 1}
-    created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, data=DATA, overrides=overrides)
+    created = spikemesh.create(tmp_path / "first", preset="tiny", tokens=TINY_STEP, data=DATA, overrides=overrides)
     with spikemesh.join(created, **OPTIONS) as first:
         first.wait()
-        for _ in range(2):
+        first.pause()
+        for num_steps in (2, 3):
+            first.set_budget(num_steps * TINY_STEP)
             with spikemesh.join(first.ticket, tmp_path / "second", data=DATA, **OPTIONS) as second:
                 second.wait()
             shutil.rmtree(tmp_path / "second")
@@ -145,7 +149,7 @@ def test_workers_with_the_default_options_read_different_batches(
 
 @pytest.mark.long
 def test_node_never_trains_on_data_that_nobody_chose(tmp_path: Path) -> None:
-    created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, data=DATA)
+    created = spikemesh.create(tmp_path / "first", preset="tiny", tokens=TINY_ROUND, data=DATA)
     with spikemesh.join(created, train=False, **OPTIONS) as first:
         with pytest.raises(spikemesh.errors.DataError, match="--data"):
             spikemesh.join(first.ticket, tmp_path / "second", **OPTIONS)
@@ -158,20 +162,44 @@ def test_node_never_trains_on_data_that_nobody_chose(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> None:
-    created = spikemesh.create(tmp_path / "first", preset="tiny", rounds=1, overrides={"train.inner_steps": 2})
+    created = spikemesh.create(
+        tmp_path / "first", preset="tiny", tokens=2 * TINY_STEP, overrides={"train.inner_steps": 2}
+    )
     with spikemesh.join(created, **OPTIONS) as first:
         first.wait()
-        with spikemesh.join(first.ticket, tmp_path / "second", seed=1, **OPTIONS) as second:
-            second.wait()
+        spikemesh.join(first.ticket, tmp_path / "second", train=False, **OPTIONS).leave()
+        second = RunFolder(tmp_path / "second")
+        add_update(second, 7, make_noise(second, 0.1, seed=0))  # A round that has ended just too late.
+        with spikemesh.join(second.path, **OPTIONS):
             hang.wait_until(lambda: len(first.statistics().dataset.loss_curve_nats) == 3, first.statistics)
     losses = first.statistics().dataset.loss_curve_nats
-    assert losses[1:] == second.statistics().dataset.loss_curve_nats and losses[1].loss_nats != losses[2].loss_nats
+    assert losses[1].loss_nats != losses[2].loss_nats
+
+
+@pytest.mark.long
+def test_finished_run_is_extended_in_place_whether_or_not_its_node_runs(tmp_path: Path) -> None:
+    """Case D6. Training longer used to take a new run, without the old one's invites and credit."""
+    created = spikemesh.create(tmp_path / "run", preset="tiny", tokens=TINY_ROUND)
+    with spikemesh.join(created, **OPTIONS) as run:
+        run.invite("alice")
+        run.wait(hang.HANG_S)
+        assert run.set_budget(3 * TINY_ROUND).old_budget_tokens == TINY_ROUND
+        run.wait(hang.HANG_S)
+        assert run.budget().num_tokens == 3 * TINY_ROUND
+    assert run.statistics().worker.state == "done"
+
+    run.set_budget("2k")
+    assert run.statistics().worker.state != "done" and run.statistics().budget_tokens == 2000
+    with spikemesh.join(created, **OPTIONS) as run:
+        run.wait(hang.HANG_S)
+    assert [entry.round for entry in run.log()] == [1, 2, 3, 4]
+    assert "alice" in run.members().active_invites and run.members().members[0].num_tokens == 4 * TINY_ROUND
 
 
 @pytest.mark.long
 def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
     lines: list[tuple[int, str]] = []
-    with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", rounds=2), **OPTIONS) as run:
+    with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", tokens=2 * TINY_ROUND), **OPTIONS) as run:
         run.wait(on_progress=lambda line: lines.append((threading.get_ident(), line)))
     assert {thread for thread, _ in lines} == {threading.get_ident()}
     assert lines[-1][1].startswith("done") and "2 updates" in lines[-1][1]
@@ -185,7 +213,9 @@ def test_updates_reach_a_slow_bucket_before_the_node_stops(
     """A hosted notebook's disk may be wiped right after `wait` or `leave` has returned."""
     bucket = tmp_path / "bucket"
     put = BucketClient.put
-    admin = spikemesh.create(tmp_path / "admin", preset="tiny", rounds=2 if is_finished else 1000, buckets=[bucket])
+    admin = spikemesh.create(
+        tmp_path / "admin", preset="tiny", tokens=2 * TINY_ROUND if is_finished else "1B", buckets=[bucket]
+    )
     ticket = admin.ticket
 
     async def put_slowly(*arguments: Any) -> None:

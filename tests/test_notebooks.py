@@ -19,6 +19,7 @@ from nbformat import NotebookNode
 
 import spikemesh
 from tests.hang import HANG_S, wait_until
+from tests.support.budget import TINY_STEP
 
 pytestmark = pytest.mark.long
 
@@ -98,7 +99,7 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
     disk = tmp_path / "disk"
     overrides = {"train.inner_steps": 16}
     admin = spikemesh.create(
-        tmp_path / "admin", preset="tiny", rounds=NUM_ROUNDS, overrides=overrides, buckets=[bucket]
+        tmp_path / "admin", preset="tiny", tokens=NUM_ROUNDS * 16 * TINY_STEP, overrides=overrides, buckets=[bucket]
     )
     ticket = admin.invite("ada")
     monkeypatch.setenv("SPIKEMESH_TICKET", ticket)
@@ -114,7 +115,7 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
         """Signal the kernel once it has uploaded three more updates, and return the updates on its disk."""
         target = len(list_uploaded()) + 3
         run_and_signal(client, number, when=lambda: len(list_uploaded()) >= target)
-        assert max(entry.round for entry in spikemesh.open(disk).log()) < NUM_ROUNDS
+        assert len(list_updates(disk)) < NUM_ROUNDS
         return list_updates(disk)
 
     # The founder's node is offline, so the bucket and the volunteer's disk have the only copies.
@@ -136,6 +137,6 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
         wait_until(lambda: admin.statistics().digest in printed.rpartition("updates, digest")[2], admin.statistics)
     assert after_interrupt < list_updates(admin.path) == list_updates(disk)
     assert len({entry.worker for entry in admin.log()}) == 3
-    assert max(entry.round for entry in admin.log()) == NUM_ROUNDS
+    assert len(admin.log()) == NUM_ROUNDS
     assert not spikemesh.open(disk).statistics().peers
     assert not any(ticket in nbformat.writes(client.nb) for client in clients)

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.lm.presets import with_rounds
+from spikemesh.lm.presets import with_budget
 from spikemesh.notices import Notice, log_notice
 from spikemesh.run.config.node_config import encode_dataset
-from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls
+from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
@@ -37,7 +37,7 @@ def create(
     preset: str | Path | None = None,
     overrides: Mapping[str, object] = {},
     seed: int = 0,
-    rounds: int | None = None,
+    tokens: int | str | None = None,
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
     public: bool = False,
@@ -67,8 +67,9 @@ def create(
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
         seed: The random seed of the initial weights.
-        rounds: The number of rounds that each worker trains. This is shorthand for the override
-            `"train.num_rounds"`.
+        tokens: The run's budget: the number of tokens that all workers together train on, such as `500_000` or
+            `"25B"`. The default is the preset's, or the one that the run in `init_from` started with. You can change it
+            later with `Run.set_budget`.
         buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
@@ -83,7 +84,7 @@ def create(
         TicketError: If `folder` already contains a run or other files.
         TransportError: If a bucket cannot be written. No run is created.
         DataError: If `data` cannot be read as text.
-        ValueError: If the preset, an override or the seed is invalid.
+        ValueError: If the preset, an override, the budget or the seed is invalid.
 
     Example:
         >>> import spikemesh
@@ -114,7 +115,7 @@ def create(
         column=column,
         eval_data=None if eval_data is None else str(eval_data),
         preset=preset,
-        overrides=with_rounds(overrides, rounds),
+        overrides=with_budget(overrides, None if tokens is None else parse_tokens(tokens)),
         seed=seed,
         buckets=normalize_bucket_urls(buckets),
         relay=None if relay is None else check_relay(relay),

@@ -113,6 +113,7 @@ class Code(StrEnum):
     OWN_UPDATE_REFUSED = auto()
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
+    RUN_REOPENED = auto()
 
     # Events of checking this machine before a node starts
     DISK_TOO_SMALL = auto()
@@ -157,6 +158,7 @@ class Code(StrEnum):
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()
     UPDATE_NOT_MERGED = auto()
+    NOT_ADVANCING = auto()
     NEURONS_SILENT = auto()
     DATASET_UNREACHABLE = auto()
     DATA_SKIPPED = auto()

@@ -29,6 +29,7 @@ from spikemesh.run.merged_weights import read_merged_weights
 from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, make_model
 from tests.support import simulated_device
+from tests.support.budget import TINY_ROUND
 from tests.support.simulated_device import NAME, SimulatedDevice
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
@@ -38,12 +39,12 @@ ALL_PARTS = {
     "model.embedding_divisor": 2,
     "model.vocab_size": VOCAB_SIZE,
     "model.merges": TOKENIZER.to_base64(),
-    "train.num_rounds": 100_000,
+    "train.budget_tokens": 10**9,
     "train.inner_steps": 4,  # With fewer, no step would overlap with publishing.
     "train.batch_size": 2,
     "train.seq_len": 8,
     "train.tbptt_sequences": 2,
-    "train.warmup_ratio": 0.0,
+    "train.warmup_steps": 1,
     "train.learning_rate": 0.01,
 }
 JOIN_OPTIONS = {**LOOPBACK, "seed": 0, "options": {"nice": 0}}
@@ -151,7 +152,7 @@ def test_worker_publishes_evaluates_resumes_and_rebases(
 def test_join_refuses_a_faulty_device(tmp_path: Path, steps: list[Step]) -> None:
     text = tmp_path / "text.txt"
     text.write_text("the quick brown fox\n" * 500)
-    run = spikemesh.create(tmp_path / "run", data=text, preset="tiny", rounds=1)
+    run = spikemesh.create(tmp_path / "run", data=text, preset="tiny", tokens=TINY_ROUND)
     with pytest.raises(SpikemeshError, match=r"disagrees with the CPU.*--device cpu"):
         spikemesh.join(run, **JOIN_OPTIONS).leave()
     assert not steps and not run.log()

@@ -48,7 +48,7 @@ def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """A run whose merged weights are far from the initial ones, and its exported model."""
     folder = RunFolder(tmp_path_factory.mktemp("runs") / "old")
-    spikemesh.create(folder.path, preset="tiny", rounds=7, overrides={"train.batch_size": 3, **WITH_MERGES})
+    spikemesh.create(folder.path, preset="tiny", tokens=7000, overrides={"train.batch_size": 3, **WITH_MERGES})
     genesis = folder.read_genesis()
     initial_weights = read_initial_weights(folder)
     add_update(folder, 1, make_noise(folder, 1.8, seed=1), weight=4096)
@@ -163,15 +163,16 @@ def test_dashboard_sample_of_a_deep_model_has_a_few_shaded_layers(tmp_path: Path
 
 
 def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
-    spikemesh.create(tmp_path / "library", init_from=spikemesh.open(trained.folder.path), rounds=9)
-    assert run("init", tmp_path / "command", "--from", trained.folder.path, "--rounds", 9)[0] == 0
+    spikemesh.create(tmp_path / "library", init_from=spikemesh.open(trained.folder.path), tokens="9k")
+    assert run("init", tmp_path / "command", "--from", trained.folder.path, "--tokens", "9k")[0] == 0
     for name in ("library", "command"):
         new = RunFolder(tmp_path / name)
         initial_weights = read_initial_weights(new)
         genesis = new.read_genesis()
         np.testing.assert_equal(initial_weights, {"theta0": trained.theta})
         assert genesis.model == trained.genesis.model and genesis.tensors == trained.genesis.tensors
-        assert genesis.train == {**trained.genesis.train, "num_rounds": 9} and genesis.outer == trained.genesis.outer
+        assert genesis.train == {**trained.genesis.train, "budget_tokens": 9000}
+        assert genesis.budget_tokens == 9000 and genesis.outer == trained.genesis.outer
         assert new.read_run_id() != trained.folder.read_run_id()
 
 

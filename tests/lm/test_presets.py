@@ -22,6 +22,7 @@ from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.identity import Identity
+from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 
@@ -127,11 +128,13 @@ def change_value(value: object) -> int | float | str:
     return value + 1 if isinstance(value, int) else float(value) / 2 or 0.5  # type: ignore[arg-type]
 
 
-def test_rounds_option_sets_num_rounds(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
-    paths = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", overrides={"train.num_rounds": 5}).path]
-    paths += [spikemesh.create(tmp_path / "1", data=text, preset="tiny", rounds=5).path, tmp_path / "2"]
-    assert run("init", paths[2], "--data", text, "--preset", "tiny", "--rounds", 5)[0] == 0
-    assert [RunFolder(path).read_genesis().train["num_rounds"] for path in paths] == [5, 5, 5]
+def test_tokens_option_sets_the_budget(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+    paths = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", overrides={"train.budget_tokens": 5000}).path]
+    paths += [spikemesh.create(tmp_path / "1", data=text, preset="tiny", tokens=5000).path, tmp_path / "2"]
+    assert run("init", paths[2], "--data", text, "--preset", "tiny", "--tokens", "5k")[0] == 0
+    for path in paths:
+        genesis = RunFolder(path).read_genesis()
+        assert (genesis.budget_tokens, genesis.round_tokens) == (5000, TINY_ROUND)
 
 
 INVALID_OPTIONS = [
@@ -159,8 +162,9 @@ INVALID_OPTIONS = [
     ("--set train.learning_rate=inf", "learning_rate = inf: Expected `float` <= 10"),
     ("--set train.batch_size=65536 --set train.seq_len=65536", "reduce batch_size or seq_len"),
     ("--set model.d_model=64 --set model.d_model=65", "model.d_model is given twice"),
-    ("--set train.num_rounds=5 --rounds 5", "rounds and train.num_rounds set the same value"),
-    ("--rounds 0", "num_rounds = 0: Expected `int` >= 1"),
+    ("--set train.budget_tokens=5 --tokens 5", "tokens and train.budget_tokens set the same value"),
+    ("--tokens 0", "a whole number of tokens from 1"),
+    ("--tokens 25GB", "such as 500k"),
     ("--preset large", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
     ("--preset .", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
 ]

@@ -18,6 +18,7 @@ from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker
 from spikemesh.notices import Code, Notice
 from tests import hang
+from tests.support.budget import TINY_ROUND, TINY_STEP
 
 pytestmark = pytest.mark.long
 
@@ -43,7 +44,9 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
     finds_one_copy = AsyncMock(side_effect=chain([DuplicateKey], repeat(None)))
     monkeypatch.setattr(RoundManager, "check_for_copy", finds_one_copy)
     overrides = {"train.inner_steps": 1}
-    run = spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, data=argparse.__file__, overrides=overrides)
+    run = spikemesh.create(
+        tmp_path / "run", preset="tiny", tokens=2 * TINY_STEP, data=argparse.__file__, overrides=overrides
+    )
     gc.disable()
     try:
         with spikemesh.join(run, bind="127.0.0.1:0") as node:
@@ -63,7 +66,9 @@ def test_worker_counts_bytes_and_warns_of_text_that_the_tokenizer_does_not_suit(
     chinese = tmp_path / "chinese.txt"
     chinese.write_text("学而时习之不亦说乎" * 999, encoding="utf-8")
     overrides = {"model.vocab_size": vocab_size}
-    run = spikemesh.create(tmp_path / "run", preset="tiny", rounds=2, data=argparse.__file__, overrides=overrides)
+    run = spikemesh.create(
+        tmp_path / "run", preset="tiny", tokens=2 * TINY_ROUND, data=argparse.__file__, overrides=overrides
+    )
     events: list[Notice] = []
     data = chinese if is_chinese else argparse.__file__
     with spikemesh.join(run, data=data, seed=0, bind="127.0.0.1:0", on_event=events.append) as node:

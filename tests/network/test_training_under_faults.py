@@ -16,7 +16,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -99,15 +98,13 @@ def create_long_run(folder: Path) -> None:
     for module in ("argparse", "ast", "calendar", "csv", "dataclasses", "difflib", "inspect"):
         shutil.copy(Path(__import__(module).__file__ or ""), folder / "text")
     run = RunFolder(folder / "volunteer-1")
-    create_run(run, data=folder / "text", name="script", preset="tiny", seed=0)
-    genesis = run.read_genesis()
-    train_config = genesis.train | {
-        "num_rounds": 100_000,
-        "warmup_ratio": 0.0,
-        "inner_steps": 25,
-        "learning_rate": 0.003,
+    overrides = {
+        "train.budget_tokens": 10**12,
+        "train.warmup_steps": 1,
+        "train.inner_steps": 25,
+        "train.learning_rate": 0.003,
     }
-    run.write_genesis(msgspec.structs.replace(genesis, train=train_config))
+    create_run(run, data=folder / "text", name="script", preset="tiny", seed=0, overrides=overrides)
 
 
 @pytest.fixture

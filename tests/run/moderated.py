@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import spikemesh
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
@@ -31,9 +32,11 @@ LAPTOP, DESKTOP, BOB = 1, 2, 3
 """The indices of the members' keys. Alice has a laptop and a desktop, and Bob uses the default invite."""
 
 
-def create_tiny_run(path: Path, text: Path, **options: Any) -> spikemesh.Run:
-    """Create a run whose node listens on loopback, even when a command starts it."""
-    run = spikemesh.create(path, **{"preset": "tiny", "data": text, "rounds": 2, **options})
+def create_tiny_run(path: Path, text: Path, *, rounds: int = 2, **options: Any) -> spikemesh.Run:
+    """Create a run with a budget of `rounds` updates, whose node listens on loopback even when a command starts it."""
+    options = {"preset": "tiny", "data": text, **options}
+    round_tokens = load_preset(options["preset"], options.get("overrides", {})).train.round_tokens
+    run = spikemesh.create(path, tokens=rounds * round_tokens, **options)
     set_options(path, LOOPBACK)
     return run
 
@@ -44,7 +47,7 @@ def set_options(path: Path, options: dict[str, Any]) -> None:
 
 
 def train(run: str | Path | spikemesh.Run, folder: Path | None = None, **options: Any) -> spikemesh.Run:
-    """Train all remaining rounds, and stop the node."""
+    """Train the rest of the budget, and stop the node."""
     with spikemesh.join(run, folder, **LOOPBACK, **options) as node:
         node.wait(HANG_S)
     return node

@@ -22,9 +22,9 @@ from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
 
 TINY = estimate_footprint(load_preset("tiny"))
-ROUNDS = load_preset("tiny").train.num_rounds
-WORKER_BYTES = TINY.estimate_folder_bytes(ROUNDS, keep_gb=4)
-FOLLOWER_BYTES = Footprint(TINY.num_parameters, TINY.topk_fraction).estimate_folder_bytes(ROUNDS, keep_gb=4)
+NUM_UPDATES = load_preset("tiny").train.num_updates
+WORKER_BYTES = TINY.estimate_folder_bytes(NUM_UPDATES, keep_gb=4)
+FOLLOWER_BYTES = Footprint(TINY.num_parameters, TINY.topk_fraction).estimate_folder_bytes(NUM_UPDATES, keep_gb=4)
 
 
 def set_free_bytes(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
@@ -107,15 +107,13 @@ def test_a_restart_counts_what_the_folder_holds(
 
 
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    genesis = replace(founder.read_genesis(), architecture="attached", train={"sync_every": 5})
+    genesis = replace(founder.read_genesis(), architecture="attached", budget_tokens=None, round_tokens=None)
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a worker needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, config=NodeConfig())
 
 
-@pytest.mark.parametrize(
-    "settings", [{"outer": {"topk_fraction": 2.0}}, {"outer": {"topk_fraction": "all"}}, {"train": {"num_rounds": 0}}]
-)
+@pytest.mark.parametrize("settings", [{"outer": {"topk_fraction": 2.0}}, {"outer": {"topk_fraction": "all"}}])
 def test_invalid_settings_of_a_run_are_refused(founder: RunFolder, settings: dict[str, dict[str, object]]) -> None:
     genesis = replace(founder.read_genesis(), **settings)
     with pytest.raises(InvalidData, match="config is invalid"):

@@ -22,6 +22,7 @@ from spikemesh.swarm.store import get_blob_path, view
 from spikemesh.swarm.store.database import OPEN_DATABASES
 from tests.hang import HANG_S, wait_until
 from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
+from tests.support.budget import TINY_ROUND
 
 ROOT = Path(__file__).parents[2]
 
@@ -178,7 +179,7 @@ def test_missing_files_are_reported(folder: Path) -> None:
 
 @pytest.mark.long
 def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=1)
+    run = spikemesh.create(tmp_path / "a", preset="tiny", tokens=TINY_ROUND)
     with spikemesh.join(run, bind="127.0.0.1:0") as running:
         running.wait()
     text = spikemesh.generate(run)
@@ -190,7 +191,7 @@ def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_pat
 
 @pytest.mark.long
 def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "a", preset="tiny", rounds=2)
+    run = spikemesh.create(tmp_path / "a", preset="tiny", tokens=2 * TINY_ROUND)
     initial_text = spikemesh.generate(run)
     with spikemesh.join(run, bind="127.0.0.1:0", threads=1) as trainer:
         trainer.wait(HANG_S)

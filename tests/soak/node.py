@@ -24,7 +24,7 @@ from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import select_top_k
 from tests.support.sim.fixtures import GENESIS
-from tests.volunteers.join import ACKNOWLEDGED, NUM_ROUNDS, FakeTrainer, Gate
+from tests.volunteers.join import ACKNOWLEDGED, FakeTrainer, Gate
 
 NUM_COORDINATES = 30_000
 """A delta then has 11 kB, which is enough for a node that keeps them all to stand out."""
@@ -85,8 +85,6 @@ async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> W
     worker = Worker(
         node=session.node,
         loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer.learner, worker)),
-        num_rounds=NUM_ROUNDS,
-        inner_steps=trainer.inner_steps,
         folder=session.folder.path,
     )
     worker.start_round = Gate(journal, worker).start_round

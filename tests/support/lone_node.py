@@ -23,10 +23,10 @@ FOREIGN_STRIDE = 64
 
 
 @contextmanager
-def open_lone_node(folder: Path, initial_weights: Vector) -> Iterator[Node]:
+def open_lone_node(folder: Path, initial_weights: Vector, **genesis_fields: int) -> Iterator[Node]:
     """Open the founder's node of a run with these weights. It resumes if `folder` has been used before."""
     size = initial_weights.shape[0]
-    genesis = replace(GENESIS, tensors=(TensorSpec("w", (size,), size, False),))
+    genesis = replace(GENESIS, tensors=(TensorSpec("w", (size,), size, False),), **genesis_fields)
     identity = make_identity(0)
     with Store.open(folder) as store:
         yield Node(

@@ -192,7 +192,7 @@ def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
         ["merge", *inputs, "-o", merged, "--force"],  # Replaces a folder without renameat2.
         ["verify", merged, *inputs],
         ["inspect", merged],
-        ["init", folder, "--preset", "tiny", "--rounds", "1"],
+        ["init", folder, "--preset", "tiny", "--tokens", "1"],
     ]
     command = [sys.executable, "-c", WITHOUT_LINUX_CALLS, json.dumps(commands, default=str)]
     environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}

@@ -51,7 +51,6 @@ WAITING = "waiting"
 ACKNOWLEDGED = "acknowledged"
 PERIODS = "periods"
 POLL_S = 0.02
-NUM_ROUNDS = 1 << 20
 
 
 class Gate:
@@ -133,8 +132,6 @@ async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) ->
     return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
-        num_rounds=NUM_ROUNDS,
-        inner_steps=trainer.inner_steps,
         folder=session.folder.path,
     )
 

@@ -28,7 +28,6 @@ from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
 from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
-NUM_ROUNDS = 1 << 20
 MAX_ROUND_S = 1.0
 
 
@@ -67,7 +66,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
             watch(session)
         # A new seed makes a round that is signed again differ.
         trainer = NumpyTrainer(rng.getrandbits(32), inner_steps=1)
-        return make_virtual_volunteer(session.node, trainer, session.folder.path, NUM_ROUNDS, spend_round=spend_round)
+        return make_virtual_volunteer(session.node, trainer, session.folder.path, spend_round=spend_round)
 
     with (
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),

@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
+from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ class StepHook:
     Attributes:
         job: The running job, if any.
         is_publishing: Whether a round has ended, and the model does not have the result yet.
-        is_done: Whether all rounds are complete or the node is stopping.
+        is_done: Whether the run's budget is spent or the node is stopping.
 
     Example:
         hook = StepHook(learner, worker)
@@ -75,18 +76,30 @@ class StepHook:
         self._may_rebase = True  # It allows one rebase per step, so that a busy swarm cannot starve the loop.
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._has_started = False
-        self._next_round = 0  # The number of completed rounds, once the one that is being published counts.
+        self._estimate = ProgressEstimate(self._rounds.round_tokens or 1)  # A run without a budget never reads it.
+        self._tokens_after_round = 0  # The run's tokens, once the round that is being published counts.
         self.job: Future[Outcome] | asyncio.Future[Outcome] | None = None
         self.is_publishing = False
         self.is_done = False
 
     @property
     def progress(self) -> float:
-        """The completed fraction of the run, from 0 to 1."""
-        rounds = self._rounds
-        num_completed = self._next_round if self.is_publishing else rounds.num_completed
-        num_steps = self._learner.round_length.num_steps * rounds.num_rounds
-        return num_completed / rounds.num_rounds + self._learner.round_steps / num_steps
+        """The fraction of the run's budget that the swarm has trained, from 0 to 1. It stays 0 without a budget."""
+        budget_tokens = self._rounds.newest_records.budget_tokens
+        if budget_tokens is None:
+            return 0.0
+        return self._estimate.update(self._count_ended_tokens() + self._learner.round_tokens, budget_tokens)
+
+    def _count_ended_tokens(self) -> int:
+        """Return the run's tokens, including those of the round that this worker is publishing."""
+        num_tokens = self._rounds.newest_records.num_tokens
+        # The records may have that round already, so adding its tokens to theirs could count them twice.
+        return max(num_tokens, self._tokens_after_round) if self.is_publishing else num_tokens
+
+    @property
+    def _has_budget_left(self) -> bool:
+        budget_tokens = self._rounds.newest_records.budget_tokens
+        return budget_tokens is None or self._count_ended_tokens() < budget_tokens
 
     @property
     def is_too_far_ahead(self) -> bool:
@@ -113,13 +126,13 @@ class StepHook:
     def wait_for_next_step(self) -> bool:
         """Block until the loop may take a step. Return False if training is over.
 
-        A loop that calls this obeys pauses and the length of the run. `attach` does not, because the user's loop must
+        A loop that calls this obeys pauses and the run's budget. `attach` does not, because the user's loop must
         never wait without a time limit.
         """
         requests = self._learner.loss_requests
         requests.answer()
         while self.job is not None:
-            may_step = self._has_started and not self._rounds.is_interrupted and self.progress < 1
+            may_step = self._has_started and not self._rounds.is_interrupted and self._has_budget_left
             if may_step and not self.is_too_far_ahead:
                 break
             assert isinstance(self.job, Future)
@@ -135,6 +148,7 @@ class StepHook:
 
     def count_step(self, report: StepReport) -> None:
         self._learner.count_step(report.num_tokens)
+        self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
         self._may_rebase = True
 
@@ -148,7 +162,7 @@ class StepHook:
                 self._finish_job(self.job.result())
             elif self._learner.is_round_over and rounds.may_publish:
                 self._end_round()
-            elif rounds.is_interrupted:
+            elif rounds.is_interrupted or rounds.is_finished:
                 self.job = self._start_job(self._start_round())
             elif self._may_rebase and rounds.is_rebase_due:
                 self._may_rebase = False
@@ -161,7 +175,7 @@ class StepHook:
         participation = self._rounds.measure_participation()
         ended = self._learner.end_round(participation)
         self.is_publishing = True
-        self._next_round = self._rounds.num_completed + 1
+        self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
 
     def _finish_job(self, outcome: Outcome) -> None:
@@ -187,14 +201,15 @@ class StepHook:
             return Outcome.SAVE_AND_STOP
         if not rounds.is_finished:
             self._take_merged_weights()
-        if rounds.is_finished:  # A rollback may have left all of this node's updates in place.
+        if rounds.is_finished:  # The budget may be spent even after a rollback.
             return Outcome.STOP
+        self._estimate.num_workers = rounds.count_workers()
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
         return Outcome.CONTINUE
 
     async def _rebase(self) -> Outcome:
         self._take_merged_weights()
-        return Outcome.STOP if self._rounds.is_finished else Outcome.CONTINUE
+        return Outcome.CONTINUE
 
     async def _publish(self, ended: EndedRound) -> Outcome:
         """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""

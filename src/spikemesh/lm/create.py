@@ -343,7 +343,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     check_new_run(
         folder.path,
         estimate_footprint(preset),
-        num_rounds=preset.train.num_rounds,
+        num_updates=preset.train.num_updates,
         training_bytes=estimate_cpu_worker_bytes(preset.model, preset.train),
         config=config,
     )
@@ -357,6 +357,8 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
         "outer": preset.outer.to_dict(),
         "tensors": preset.model.layout.tensor_specs(),
         "dataset": dataset.description,
+        "budget_tokens": preset.train.budget_tokens,
+        "round_tokens": preset.train.round_tokens,
     }
 
 

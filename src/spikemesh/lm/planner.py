@@ -154,8 +154,8 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_workers = scenario.num_workers
     keep_gb = scenario.keep_gb
     token_size = _find_token_size(preset, scenario)
-    round_tokens = config.inner_steps * config.batch_size * config.seq_len
-    num_rounds = config.num_rounds
+    round_tokens = config.round_tokens
+    num_rounds = math.ceil(config.num_updates / num_workers)
     if scenario.data_gb is not None:
         num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens * token_size.value))
     num_updates = num_workers * num_rounds

@@ -177,7 +177,6 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         raise
     idle = IdleDetector(SystemClock()) if config.only_idle else None
     pauses = PausePolicy(session.folder.path, config.hours, idle)
-    train_config = trainer.train_config
 
     # The statistics of earlier sessions continue if the dataset is at the same place.
     statistics = DatasetStatistics(name=dataset.name, num_bytes=dataset.num_bytes)
@@ -187,8 +186,6 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     return Worker(
         node=session.node,
         loop=partial(run_loop, trainer, thread, niceness=config.nice, dataset=opened),
-        num_rounds=train_config.num_rounds,
-        inner_steps=train_config.inner_steps,
         folder=session.folder.path,
         dataset=statistics,
         get_reader_status=lambda: opened.get_status(trainer.data_wait_s),

@@ -70,8 +70,10 @@ MAX_COUNTED_FILES = 16_384
 """A node with this many files has evidently found room, and counting a million would delay each start by seconds."""
 SAMPLE_CHUNKS = 16
 """The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
-LARGE_SWARM = 100
-"""A node warns if its disk would fill up in a run with this many workers."""
+SHORT_RUN_UPDATES = 48
+"""The number of updates that a node must have room for in a run without a budget."""
+GROWTH_FACTOR = 100
+"""A node warns if its disk would fill up in a run that gets this many times as long as planned."""
 
 
 @dataclass(frozen=True)
@@ -154,12 +156,12 @@ def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:
 
 
 def check_new_run(
-    folder: Path, footprint: Footprint, *, num_rounds: int, training_bytes: int, config: NodeConfig
+    folder: Path, footprint: Footprint, *, num_updates: int, training_bytes: int, config: NodeConfig
 ) -> None:
     """Check that `folder` can hold the initial weights. Log a warning if this machine could not also train them.
 
     Args:
-        num_rounds: The number of rounds that each worker trains.
+        num_updates: The number of updates that spend the run's budget.
         training_bytes: All the memory of a worker that trains on a CPU.
         config: The node's options, which include its disk budgets.
 
@@ -168,9 +170,9 @@ def check_new_run(
     """
     check_initial_weights_fit(folder, footprint.num_parameters)
     try:
-        _check_disk(folder, footprint, num_rounds=num_rounds, config=config)
+        _check_disk(folder, footprint, num_updates=num_updates, config=config)
     except StoreFull as error:
-        needed_bytes = footprint.estimate_folder_bytes(num_rounds, keep_gb=config.keep_gb)
+        needed_bytes = footprint.estimate_folder_bytes(num_updates, keep_gb=config.keep_gb)
         text = f"warning: {error.problem}"
         log_notice(Notice.warning(Code.DISK_TOO_SMALL, text, hint=error.hint, needed_bytes=needed_bytes))
     available_bytes = available_memory_bytes()
@@ -188,19 +190,14 @@ def check_new_run(
 
 
 class _UpdateSettings(msgspec.Struct, frozen=True):
-    """The two settings of a run that decide how many updates a node stores, and how large they are.
+    """The only setting that a node needs if it does not train. It decides how large the updates are."""
 
-    A node that does not train needs no other setting. The defaults are assumed for a run that leaves one open, as a run
-    with an attached model does with its number of rounds.
-    """
-
-    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20)] = 48
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)] = 0.25
 
 
 def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
     try:
-        return msgspec.convert({**genesis.train, **genesis.outer}, _UpdateSettings)
+        return msgspec.convert(genesis.outer, _UpdateSettings)
     except msgspec.ValidationError as error:
         raise InvalidData(f"the run's config is invalid: {error}") from error
 
@@ -218,7 +215,10 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
     """
     settings = _read_update_settings(genesis)
     footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
-    _check_disk(folder, footprint, num_rounds=settings.num_rounds, config=config)
+    num_updates = SHORT_RUN_UPDATES
+    if genesis.budget_tokens is not None and genesis.round_tokens is not None:
+        num_updates = math.ceil(genesis.budget_tokens / genesis.round_tokens)
+    _check_disk(folder, footprint, num_updates=num_updates, config=config)
     needed_bytes = estimate_host_bytes(genesis.num_coordinates)
     available_bytes = available_memory_bytes()
     if state_bytes is None and needed_bytes > available_bytes:
@@ -228,13 +228,13 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
         )
 
 
-def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, config: NodeConfig) -> None:
-    """Raise `StoreFull` if even a run of one worker would fill the disk, and warn if a large swarm would.
+def _check_disk(folder: Path, footprint: Footprint, *, num_updates: int, config: NodeConfig) -> None:
+    """Raise `StoreFull` if `num_updates` would fill the disk, and warn if a much longer run would.
 
     Only the warning counts restore points, because a node can run without them.
     """
-    least_bytes = footprint.estimate_folder_bytes(num_rounds, keep_gb=config.keep_gb)
-    most_updates = LARGE_SWARM * num_rounds
+    least_bytes = footprint.estimate_folder_bytes(num_updates, keep_gb=config.keep_gb)
+    most_updates = GROWTH_FACTOR * num_updates
     most_bytes = footprint.estimate_folder_bytes(most_updates, keep_gb=config.keep_gb)
     most_bytes += footprint.estimate_restore_bytes(most_updates, config.restore_gb)
     if most_bytes <= (usable_bytes := _get_usable_bytes(folder)):
@@ -245,7 +245,7 @@ def _check_disk(folder: Path, footprint: Footprint, *, num_rounds: int, config: 
         if footprint.state_bytes:
             raise StoreFull(problem, hint="To need less, join without training (--no-train).")
         raise StoreFull(problem)
-    subject = f"warning: if this run has {LARGE_SWARM} workers, {node} needs"
+    subject = f"warning: if this run becomes much longer, {node} needs"
     text = _describe_shortage(subject, most_bytes, folder, usable_bytes)
     log_notice(Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=most_bytes, usable_bytes=usable_bytes))
 

@@ -15,15 +15,18 @@ from typing import Any
 
 from spikemesh.errors import ModelMismatch, StoreBusy, check_is_list, require_extras
 from spikemesh.run.admin.history import (
+    BudgetStatus,
     LogEntry,
     Members,
     check_update_prefix,
     find_key,
     find_update,
+    read_budget,
     read_log,
     read_members,
 )
 from spikemesh.run.admin.outcome import Outcome
+from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -31,7 +34,16 @@ from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
+from spikemesh.swarm.crdt.moderation import (
+    Action,
+    AddSealer,
+    BanInvite,
+    BanKey,
+    RemoveSealer,
+    Retract,
+    Rollback,
+    SetBudget,
+)
 from spikemesh.utils.units import quote_path
 
 
@@ -137,10 +149,11 @@ class Run:
         return self._model.load(self.path)
 
     def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
-        """Block until this node has finished the run's training rounds.
+        """Block until the run's budget is spent, and this node has stopped training.
 
-        The node keeps serving its peers afterward, until you call `leave()`. If an exception stopped the node, this
-        method raises that exception. An interrupt, such as Ctrl-C, ends the wait but does not stop the node.
+        The node keeps serving its peers until you call `leave()`. It trains again if the admin raises the budget, and
+        you can then wait again. If an exception stopped the node, this method raises that exception. An interrupt, such
+        as Ctrl-C, ends the wait but does not stop the node.
 
         Args:
             timeout_s: The longest time to wait, in seconds. None waits indefinitely.
@@ -224,6 +237,30 @@ class Run:
             DataError: If `measure` is set and the node's dataset cannot be read.
         """
         return read_log(self._folder, self._model, limit=limit, measure=measure)
+
+    def budget(self) -> BudgetStatus:
+        """Return the run's budget, and how many of its tokens the workers have trained."""
+        return read_budget(self._folder)
+
+    def set_budget(self, tokens: int | str, *, dry_run: bool = False) -> Outcome:
+        """Raise or lower the run's budget. Workers that have finished resume if it leaves something to train.
+
+        Args:
+            tokens: The number of tokens from the start of the run, such as `500_000` or `"25B"`.
+            dry_run: Only return what would happen.
+
+        Raises:
+            ValueError: If `tokens` is not a number of tokens.
+
+        Example:
+            >>> import spikemesh
+            >>> run = spikemesh.open("runs/mine")
+            >>> outcome = run.set_budget("50k")
+            >>> run.budget().budget_tokens
+            50000
+        """
+        action = SetBudget(parse_tokens(tokens))
+        return self._moderate(lambda _: action, dry_run=dry_run)
 
     def invite(self, name: str) -> str:
         """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.

@@ -38,7 +38,7 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import format_token_progress, quote_path
 
 LAST_UPLOAD_TIMEOUT_S = 10.0
 """How long a stopping node keeps uploading its updates to its buckets."""
@@ -244,14 +244,19 @@ async def _enforce_time_limit(session: NodeSession) -> None:
 
 
 async def _train(session: NodeSession, worker: Worker) -> None:
-    """Train all rounds, and do so again after each rollback. Run until canceled."""
+    """Train until the run's budget is spent, and again whenever it no longer is. Run until canceled."""
     node = session.node
     while True:
         await worker.run()
         await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
         stats = session.write_status(worker)
         node.events.emit(describe_finished(stats, session.folder.path))
-        await worker.wait_for_rollback()
+        await worker.wait_until_unfinished()
+        records = node.ledger.records
+        if not records.is_budget_spent:  # A rollback wakes the worker in any case, so that it discards its state.
+            progress = format_token_progress(records.num_tokens, records.budget_tokens)
+            text = f"training resumes, because the run is now at {progress}"
+            node.events.emit(Notice.info(Code.RUN_REOPENED, text, budget_tokens=records.budget_tokens))
 
 
 async def _run_tasks(

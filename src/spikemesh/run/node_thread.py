@@ -61,7 +61,7 @@ class NodeThread:
         self.ended: Future[None] = Future()
         self._stop_requested = threading.Event()
         self._request_stop: Callable[[], None] = lambda: None
-        self._trained: Future[None] = Future()  # Resolves when all rounds are trained, or when none can be.
+        self._trained: Future[None] = Future()  # Resolves when the budget is spent, or when the node cannot train.
         if (other := _RUNNING.setdefault(self._key, self)) is not self:
             raise other.make_busy_error()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
@@ -92,7 +92,8 @@ class NodeThread:
         end_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         reported = None
         while True:
-            is_done = wait([self._trained], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
+            trained = self._trained
+            is_done = wait([trained], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
             stats = None if on_progress is None else self.folder.read_statistics()
             # Until the node has caught up with the run, the folder has the statistics of its previous start.
             if on_progress and stats and stats.time_s >= self._start_s and (worker := stats.worker):
@@ -101,7 +102,7 @@ class NodeThread:
                     on_progress(describe_progress(stats).text)
                 reported = position
             if is_done:
-                return self._trained.result()
+                return trained.result()
             if time.monotonic() >= end_s:
                 raise TimeoutError(f"training has not finished within {timeout_s:g} s. The node is still running")
 
@@ -143,8 +144,10 @@ class NodeThread:
         match event.code:
             case Code.NODE_STARTED if not self._started.done():  # The node starts again if it takes a new key.
                 self._started.set_result(None)
-            case Code.TRAINING_FINISHED if not self._trained.done():  # Training finishes again after a rollback.
+            case Code.TRAINING_FINISHED if not self._trained.done():
                 self._trained.set_result(None)
+            case Code.RUN_REOPENED if self._trained.done():
+                self._trained = Future()
             case Code.NOT_ADMITTED | Code.NEEDS_TRAINING_SCRIPT if not self._trained.done():
                 self._trained.set_exception(SpikemeshError(event.text, hint=event.hint))
 

@@ -37,9 +37,9 @@ class Worker(Protocol):
     """The part of a node that trains, which `spikemesh.diloco` implements. Its methods run in the node's event loop."""
 
     async def run(self) -> None:
-        """Train until the run is complete. If canceled, save the training state first."""
+        """Train until the run's budget is spent. If canceled, save the training state first."""
 
-    async def wait_for_rollback(self) -> None:
+    async def wait_until_unfinished(self) -> None:
         """After `run`, wait until there is something to train again."""
 
     def statistics(self) -> WorkerStatistics:

@@ -304,6 +304,8 @@ def _replace_old_status(session: NodeSession) -> None:
             stats = msgspec.structs.replace(stats, worker=last_stats.worker)
             if stats.num_removed != last_stats.num_removed:
                 stats = _drop_removed_training(stats, session.node)
+            if stats.worker is not None and stats.worker.state == "done" and stats.progress < 1:
+                stats = msgspec.structs.replace(stats, worker=msgspec.structs.replace(stats.worker, state="starting"))
         session.folder.write_statistics(stats)
 
 
@@ -313,13 +315,9 @@ def _drop_removed_training(stats: NodeStatistics, node: Node) -> NodeStatistics:
     worker = stats.worker
     if worker is not None:
         latest = records.get_latest(node.id)
-        num_completed = 0 if latest is None else latest.round
-        is_done = worker.state == "done" and num_completed >= worker.round
         worker = msgspec.structs.replace(
             worker,
-            state="done" if is_done else "starting",
-            round=num_completed,
-            progress=num_completed / worker.num_rounds if worker.num_rounds else 0.0,
+            round=0 if latest is None else latest.round,
             loss=None,
             held_out_loss=None,
             metrics={},

@@ -36,6 +36,25 @@ def format_bytes(num_bytes: float) -> str:
     return f"{value:.{decimals}f} {units[0]}"
 
 
+def format_tokens(num_tokens: float) -> str:
+    """Format a number of tokens with up to three significant digits, as `--tokens` takes it: `999`, `1.54M`, `25B`."""
+    value = float(num_tokens)
+    suffixes = ["", "k", "M", "B", "T"]
+    while value >= 999.5 and len(suffixes) > 1:
+        value /= 1000
+        suffixes = suffixes[1:]
+    digits = f"{value:.3g}" if value < 999.5 else f"{value:.0f}"
+    return digits + suffixes[0]
+
+
+def format_token_progress(num_tokens: int, budget_tokens: int | None) -> str:
+    """Format a run's progress as `1.2B of 25B tokens (4 %)`, or as `1.2B tokens` if it has no budget."""
+    if budget_tokens is None:
+        return f"{format_tokens(num_tokens)} tokens"
+    percent = min(100, 100 * num_tokens // budget_tokens)  # Rounded down, so that only a finished run shows 100 %.
+    return f"{format_tokens(num_tokens)} of {format_tokens(budget_tokens)} tokens ({percent} %)"
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration with its two largest units: `5 s`, `3 min 20 s`, `2 h 05 min`, `3 d 04 h`.
 

@@ -100,7 +100,7 @@ def test_an_attachment_leaves_no_process_group_behind(tmp_path: Path) -> None:
 def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     """`srun` and `scontrol` are stand-ins for one host. The ranks have two and three rows, and carry neuron state."""
     overrides = {"train.batch_size": 5, "train.tbptt_sequences": 2, "train.inner_steps": 12, "outer.topk_fraction": 1.0}
-    alone, ranks = (spikemesh.create(tmp_path / name, preset="tiny", rounds=1, overrides=overrides) for name in "ab")
+    alone, ranks = (spikemesh.create(tmp_path / name, preset="tiny", tokens=1, overrides=overrides) for name in "ab")
     start = torch.from_numpy(read_merged_weights(alone.path).theta)
     with spikemesh.join(alone, seed=0, threads=1, **LOOPBACK) as node:
         node.wait(hang.HANG_S)

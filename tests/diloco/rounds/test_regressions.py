@@ -17,7 +17,7 @@ from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
 from tests.support.sim.fixtures import THETA0, make_update
-from tests.swarm.node.cluster import USER_PAUSE, Cluster, run_in_cluster
+from tests.swarm.node.cluster import USER_PAUSE, Cluster, LimitedRounds, run_in_cluster
 
 NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
 ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
@@ -170,14 +170,13 @@ def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: P
         worker = Worker(
             node=node,
             loop=lambda _: asyncio.sleep(0),
-            num_rounds=1,
-            inner_steps=1,
             folder=tmp_path,
             get_pause_reason=lambda: pause[0],
             check_loss=check_loss,
         )
+        worker.rounds = LimitedRounds(0, node=node, folder=tmp_path, get_pause_reason=lambda: pause[0])
         await worker.run()
-        waiting = asyncio.ensure_future(worker.wait_for_rollback())
+        waiting = asyncio.ensure_future(worker.wait_until_unfinished())
         await asyncio.sleep(100)
         assert len(times_s) == 1, "the model has not changed"
         for _ in range(100):

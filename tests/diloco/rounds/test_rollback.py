@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 from spikemesh.notices import Code
-from spikemesh.swarm.crdt.moderation import Retract, Rollback
+from spikemesh.swarm.crdt.moderation import Rollback
 from spikemesh.swarm.node import Node
 from tests.support.sealing import get_visible
+from tests.swarm.node.cluster import make_budget_genesis
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 
@@ -76,28 +77,27 @@ def test_finished_volunteer_resumes_after_a_rollback(tmp_path: Path, backend: st
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)
         _ = await mesh.join(1)
-        volunteer, trainer = mesh.make_worker(1, tmp_path, 3)
+        volunteer, trainer = mesh.make_worker(1, tmp_path)
         await volunteer.run()
-        waiting = asyncio.ensure_future(volunteer.wait_for_rollback())
+        waiting = asyncio.ensure_future(volunteer.wait_until_unfinished())
         await mesh.settle(3)
         (last,) = await mesh.publish(0)
-        await mesh.decide(Retract((find_round(admin, 1),)))
-        await mesh.settle(3)
-        assert not waiting.done(), "a retraction must not restart training"
+        await mesh.settle(4)
+        assert not waiting.done()
 
-        await mesh.decide(Rollback(last.id))  # All of the volunteer's updates precede it.
+        await mesh.decide(Rollback(last.id))  # All of the volunteer's updates precede it, and spend the budget.
         await asyncio.wait_for(waiting, 60)
         await volunteer.run()
         assert (len(trainer.updates), volunteer.statistics().state) == (3, "done")
 
         await mesh.decide(Rollback(find_round(admin, 3)))
-        await asyncio.wait_for(volunteer.wait_for_rollback(), 60)
+        await asyncio.wait_for(volunteer.wait_until_unfinished(), 60)
         await volunteer.run()
-        await mesh.settle(2)
-        assert get_rounds(admin) == [2, 3] and len(trainer.updates) == 4
+        await mesh.settle(3)
+        assert get_rounds(admin) == [1, 2, 3] and len(trainer.updates) == 4
         assert mesh.find_events(1, Code.ROLLED_BACK)[0].fields["round"] == 3
 
-    run_in_mesh(backend, scenario)
+    run_in_mesh(backend, scenario, genesis=make_budget_genesis(3))
 
 
 @each_backend

@@ -7,14 +7,13 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from blake3 import blake3
 
 from spikemesh.diloco.rounds.participation import estimate_participation
 from spikemesh.diloco.rounds.worker import Worker
@@ -22,18 +21,15 @@ from spikemesh.errors import DuplicateKey, UpdateWithheld
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import NICENESS, make_low_priority_thread, run_in_thread
 from spikemesh.swarm.codec import LazyTensor
-from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update
+from tests.support.sim.fixtures import THETA0, make_identity, make_update
 from tests.swarm.node.cluster import (
     USER_PAUSE,
     Cluster,
     NumpyTrainer,
-    get_digests,
+    make_budget_genesis,
     make_virtual_volunteer,
     run_in_cluster,
 )
@@ -331,66 +327,7 @@ def test_pause_stops_between_steps_and_resumes_there(tmp_path: Path, restart: bo
         assert (trainer.step, len(trainer.updates), statistics.state, statistics.pause_reason) == (6, 2, "done", None)
         assert trainer.progress[-4:] == pytest.approx([2 / 6, 3 / 6, 4 / 6, 5 / 6])  # The schedule resumes too.
 
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_late_joiner_skips_completed_rounds(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        for seq in range(1, 4):
-            await first.publish(*make_update(1, seq))
-        late = await cluster.start(2, first)
-        worker, trainer = make_worker(cluster, late, 2, num_rounds=5)
-        await worker.run()
-        assert len(trainer.updates) == 2
-        assert worker.statistics().round == 5
-        await cluster.wait_until_equal(first, late)
-        assert get_digests(first) == get_digests(late)
-
-    run_in_cluster(tmp_path, scenario)
-
-
-@pytest.mark.parametrize(
-    ("seqs", "num_updates"), [((MAX_ROUNDS,), 4), ((1, MAX_ROUNDS), 3), (range(1, 4), 2), (range(1, 9), 1)]
-)
-def test_worker_skips_only_rounds_that_another_has_really_published(
-    tmp_path: Path, seqs: Sequence[int], num_updates: int
-) -> None:
-    """Another member claims a very high round, or is faster. The worker always completes the round that it is in."""
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        worker, trainer = make_worker(cluster, node, 1)
-
-        def attack() -> None:
-            for record, delta in [make_update(9, seq) for seq in seqs]:
-                node.ledger.insert([record], {blake3(delta).digest(): delta})
-
-        after_each_step(trainer, attack)
-        await worker.run()
-        assert len(trainer.updates) == num_updates
-        assert trainer.progress[-1] >= 3 / 4, "its learning rate follows the swarm"
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_completed_rounds_are_the_median_of_reachable_authors(tmp_path: Path) -> None:
-    gone = 1
-    present = (2, 3)
-    attacker = 4
-    ended = {gone: 40, 2: 8, 3: 9, attacker: MAX_ROUNDS}
-    records = RecordSet.initial(GENESIS, RUN_ID).insert(
-        make_update(signer, seq)[0] for signer, last in ended.items() for seq in (1, last)
-    )
-    assert estimate_completed_rounds(records, {make_identity(signer).id for signer in (*present, attacker)}) == 9
-    assert estimate_completed_rounds(records, set()) == estimate_completed_rounds(records, {make_identity(5).id}) == 9
-    assert (
-        estimate_completed_rounds(
-            RecordSet.initial(GENESIS, RUN_ID).insert([make_update(attacker, MAX_ROUNDS)[0]]),
-            {make_identity(attacker).id},
-        )
-        == 0
-    )
+    run_in_cluster(tmp_path, scenario, genesis=make_budget_genesis(2))
 
 
 def make_counts(**num_visible: int) -> dict[bytes, int]:

@@ -156,19 +156,13 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     config = make_config(**VARIANTS[request.param])
     tokens = config.tokenizer.encode(TEXT.tobytes())
     model = initialize(config, tokens[: 16 * 64].reshape(16, 64), seed=0)
-    train_config = TrainConfig(num_rounds=40, inner_steps=1, batch_size=8, seq_len=48)
+    train_config = TrainConfig(warmup_steps=2, batch_size=8, seq_len=48)
     optimizer = AdamW(model, train_config)
     rng = np.random.default_rng(0)
-    for step in range(train_config.num_steps):
+    for lr in train_config.iter_lrs(40):
         starts = rng.integers(0, len(tokens) - 50, train_config.batch_size)
         sequences = tokens[starts[:, None] + np.arange(train_config.seq_len + 1)]
-        train_step(
-            model,
-            optimizer,
-            torch.from_numpy(sequences),
-            train_config.lr_at(step / train_config.num_steps),
-            train_config,
-        )
+        train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config)
     return model
 
 

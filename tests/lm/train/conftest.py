@@ -39,11 +39,12 @@ def tokenized(config: ModelConfig, text: Bytes) -> TokenizedText:
 @pytest.fixture(scope="session")
 def train_config() -> TrainConfig:
     return TrainConfig(
-        num_rounds=4,
+        budget_tokens=4 * 3 * 4 * 32,
         inner_steps=3,
         batch_size=4,
         seq_len=32,
         learning_rate=0.02,
+        warmup_steps=1,
         weight_decay=0.01,
     )
 

@@ -34,7 +34,7 @@ from tests import hang
 from tests.support.lone_node import open_lone_node, receive_foreign_update
 from tests.swarm.node.cluster import USER_PAUSE
 
-CONFIG = TrainConfig(num_rounds=3, inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001)
+CONFIG = TrainConfig(inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001, warmup_steps=2).with_num_updates(3)
 LAG_STEPS = 2
 LOOP_THREAD = "the loop"
 DEVICE_METHODS = {
@@ -73,14 +73,16 @@ class Session:
 
     async def _run(self) -> None:
         self._event_loop = asyncio.get_running_loop()
-        with open_lone_node(self._folder, self._theta) as self.node, ThreadPoolExecutor(1, LOOP_THREAD) as thread:
+        budget = {"budget_tokens": CONFIG.budget_tokens, "round_tokens": CONFIG.round_tokens}
+        with (
+            open_lone_node(self._folder, self._theta, **budget) as self.node,
+            ThreadPoolExecutor(1, LOOP_THREAD) as thread,
+        ):
             self.trainer = await asyncio.wrap_future(thread.submit(self._build))
             self.trainer._runner.train_step = self._step  # type: ignore[method-assign, assignment]
             self.worker = Worker(
                 node=self.node,
                 loop=partial(run_loop, self.trainer, thread),
-                num_rounds=CONFIG.num_rounds,
-                inner_steps=CONFIG.inner_steps,
                 folder=self._folder,
                 get_pause_reason=lambda: self.pause_reason,
             )
@@ -121,7 +123,7 @@ class Session:
         setattr(owner, name, wait_and_call)
 
     def is_loop_ahead(self) -> bool:
-        is_last_round = self.worker.rounds.num_completed == CONFIG.num_rounds - 1
+        is_last_round = self.node.ledger.records.num_visible == CONFIG.num_updates - 1
         return is_last_round or self.trainer.learner.round_steps >= LAG_STEPS
 
     def hold_compression(self) -> None:
@@ -170,7 +172,7 @@ def test_background_trains_and_measures_like_the_foreground(make_session: MakeSe
     assert_same_training(ours, theirs, initial_weights)
     assert ours.learning_rates == theirs.learning_rates
     our_losses, their_losses = ([point.loss_nats for point in s.worker.detector.losses] for s in (ours, theirs))
-    assert len(set(our_losses)) == CONFIG.num_rounds and our_losses == pytest.approx(their_losses, abs=1e-5)
+    assert len(set(our_losses)) == CONFIG.num_updates and our_losses == pytest.approx(their_losses, abs=1e-5)
 
 
 def test_loop_waits_once_it_is_a_quarter_of_a_round_ahead(make_session: MakeSession) -> None:
@@ -251,8 +253,8 @@ def test_withheld_update_also_discards_the_steps_after_it(make_session: MakeSess
     session = make_session()
     session.actions[5] = lambda: session.trainer.model.embedding.weight.detach().fill_(np.nan)
     session.run()
-    assert [record.body.round for record in session.records] == [2, 3]
-    assert session.trainer.learner.step == CONFIG.num_steps + LAG_STEPS
+    assert [record.body.round for record in session.records] == [2, 3, 4]
+    assert session.trainer.learner.step == CONFIG.num_steps + CONFIG.inner_steps + LAG_STEPS
     assert np.array_equal(session.fresh_starts, [initial_weights, initial_weights])
 
 
@@ -269,7 +271,7 @@ def test_rollback_during_publishing_restarts_from_the_kept_weights(
     session.actions[2 * CONFIG.inner_steps + 1] = roll_back
     session.run()
     assert np.array_equal(session.fresh_starts, [initial_weights, initial_weights])
-    assert session.node.ledger.records.num_visible == CONFIG.num_rounds
+    assert session.node.ledger.records.num_visible == CONFIG.num_updates
     assert session.trainer._optimizer.num_steps == CONFIG.num_steps
 
 

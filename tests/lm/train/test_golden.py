@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import torch
 
@@ -18,7 +20,7 @@ TOLERANCE = 1e-2
 
 def test_golden_loss_curve() -> None:
     code = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
-    train_config = TrainConfig(num_rounds=2, inner_steps=10, batch_size=4, seq_len=32)
+    train_config = TrainConfig(batch_size=4, seq_len=32)
     tokenizer = make_tokenizer(["def", " f", "(x", "):", "\n    ", "return", " x", " +"])
     config = ModelConfig(vocab_size=len(tokenizer), merges=tokenizer.to_base64(), d_model=32, d_ff=64)
     text = TokenizedText(code, tokenizer)
@@ -30,6 +32,8 @@ def test_golden_loss_curve() -> None:
         sequences = sample_batch(
             text, seed=1, step=step, batch_size=train_config.batch_size, seq_len=train_config.seq_len
         )
-        lr = train_config.lr_at(step / train_config.num_steps)
+        # A fixed schedule keeps this curve a test of the model and the optimizer alone.
+        cosine = 0.5 * (1 + math.cos(math.pi * step / 20))
+        lr = train_config.learning_rate * min(1, step) * (0.02 + 0.98 * cosine)
         losses.append(train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config))
     np.testing.assert_allclose(losses, GOLDEN, atol=TOLERANCE)

@@ -20,7 +20,7 @@ from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment
 from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
 
 CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)
-TRAIN_CONFIG = TrainConfig(num_rounds=1, inner_steps=12, batch_size=4, seq_len=48, learning_rate=0.01)
+TRAIN_CONFIG = TrainConfig(warmup_steps=1, inner_steps=12, batch_size=4, seq_len=48, learning_rate=0.01)
 
 
 @pytest.fixture

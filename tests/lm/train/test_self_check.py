@@ -36,7 +36,7 @@ def train_round(trainer: Trainer, number: int) -> RoundResult | None:
     """Train a round as a volunteer does. Return its update, or None if it was withheld."""
     config = trainer.train_config
     base = trainer.learner.outer.merged.copy()
-    trainer.train(config.inner_steps, number / config.num_rounds)
+    trainer.train(config.inner_steps, number / config.num_updates)
     try:
         update = finish_round(trainer, num_workers=1)
     except UpdateWithheld:
@@ -65,7 +65,7 @@ def test_500_times_the_learning_rate_publishes_nothing(
 ) -> None:
     """The learning rate is a small fraction of its peak at the end, during warmup, and after each reset."""
     multiply_learning_rate(monkeypatch, 500)
-    config = train_config.replace(num_rounds=num_rounds)
+    config = train_config.replace(warmup_steps=max(1, num_rounds // 10)).with_num_updates(num_rounds)
     trainer = make_trainer(train_config=config, held_out=text if has_evaluator else None)
     numbers = sorted({*range(0, num_rounds, num_rounds // 10), 1, num_rounds - 1})
     assert [number for number in numbers if train_round(trainer, number) is not None] == []
@@ -75,7 +75,7 @@ def test_500_times_the_learning_rate_publishes_nothing(
 def test_500_times_the_learning_rate_is_withheld_after_honest_rounds(
     make_trainer: MakeTrainer, train_config: TrainConfig, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    trainer = make_trainer(train_config=train_config.replace(num_rounds=10))
+    trainer = make_trainer(train_config=train_config.with_num_updates(10))
     assert all(train_round(trainer, earlier) for earlier in range(number))
     multiply_learning_rate(monkeypatch, 500)
     assert train_round(trainer, number) is None
@@ -89,8 +89,8 @@ def test_500_times_the_learning_rate_is_withheld_after_honest_rounds(
         {"inner_steps": 1},
         {"learning_rate": 0.07, "inner_steps": 4},
         {"learning_rate": 0.0},
-        {"warmup_ratio": 0.0, "min_lr_ratio": 0.0},
-        {"warmup_ratio": 1.0, "weight_decay": 10.0},
+        {"decay_ratio": 1.0, "min_lr_ratio": 0.0},
+        {"warmup_steps": 36, "weight_decay": 10.0},
         {"beta1": 0.0, "beta2": 0.999, "inner_steps": 1},
         {"embedding_lr_mult": 20.0, "head_lr_mult": 0.0, "learning_rate": 0.002},
     ],
@@ -99,7 +99,7 @@ def test_500_times_the_learning_rate_is_withheld_after_honest_rounds(
 def test_honest_training_is_never_withheld(
     make_trainer: MakeTrainer, train_config: TrainConfig, text: Bytes, options: dict[str, Any]
 ) -> None:
-    trainer = make_trainer(train_config=train_config.replace(num_rounds=12, **options), held_out=text)
+    trainer = make_trainer(train_config=train_config.replace(**options).with_num_updates(12), held_out=text)
     assert [number for number in range(12) if train_round(trainer, number) is None] == []
 
 
@@ -147,7 +147,7 @@ def test_gradient_ascent_is_withheld_only_with_an_evaluator(
     make_trainer: MakeTrainer, train_config: TrainConfig, text: Bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its update has the same scale as an honest one."""
-    config = train_config.replace(inner_steps=20, learning_rate=0.07)
+    config = train_config.replace(inner_steps=20, learning_rate=0.07).with_num_updates(4)
     unchecked, checked = (make_trainer(train_config=config, held_out=held_out) for held_out in (None, text))
     assert train_round(unchecked, 0) and train_round(checked, 0)
     multiply_learning_rate(monkeypatch, -1)

@@ -56,10 +56,10 @@ def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., T
     losses = trainer.train(3, 0.1)
     train_config = plain.train_config
     optimizer = AdamW(plain.model, plain.train_config)
+    lr = 0.0
     for step, statistics in enumerate(losses):
         batch = plain.batches.read_batch().tokens
-        own_progress = step / train_config.num_steps
-        lr = train_config.lr_at(0.1 + own_progress, own_progress)
+        lr = train_config.compute_lr(0.1 + step / train_config.num_steps, lr)
         assert train_step(plain.model, optimizer, torch.from_numpy(batch), lr, train_config) == statistics.loss
 
 

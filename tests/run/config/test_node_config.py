@@ -29,6 +29,7 @@ from spikemesh.run.damage import restore_files
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.utils.files.lock import folder_lock
+from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
@@ -180,7 +181,7 @@ def test_restarted_node_trains_on_its_saved_dataset(
     node = tmp_path / "node"
     events = list[Notice]()
     shutil.copytree(text, data)
-    spikemesh.create(node, preset="tiny", data=data, rounds=2)
+    spikemesh.create(node, preset="tiny", data=data, tokens=2 * TINY_ROUND)
 
     def join(**options: Any) -> int:
         """Run the node, and return the size of the text that it trains on."""

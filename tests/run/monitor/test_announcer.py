@@ -28,10 +28,8 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
     worker = WorkerStatistics(
         state="training",
         round=11,
-        num_rounds=60,
         num_tokens=1000,
         tokens_per_s=512.0,
-        progress=0.2,
         loss=2.1311,
         held_out_loss=2.054,
         eta_s=720.0,
@@ -88,10 +86,10 @@ def test_progress_update_once_a_minute() -> None:
     assert [event.code for event in emitted] == [Code.PROGRESS_UPDATE] * 3
 
 
-def test_progress_has_the_loss_in_its_unit_and_the_time_limit_and_never_passes_the_last_round() -> None:
-    stats = make_statistics(exit_in_s=5400.0)
-    text = describe_progress(replace(stats, worker=replace(stats.worker, round=60))).text
-    assert "60 of 60" in text and "1 h 30 min" in text and "3.075 bpb" in text and "2.963" in text
+def test_progress_has_the_swarms_tokens_the_loss_in_its_unit_and_the_time_limit() -> None:
+    text = describe_progress(make_statistics(exit_in_s=5400.0, num_tokens=1_234_000_000, budget_tokens=25 * 10**9)).text
+    assert "1.23B of 25B" in text and "12 min" in text
+    assert "1 h 30 min" in text and "3.075 bpb" in text and "2.963" in text
 
 
 def test_status_line_fits_the_terminal_and_stays_last() -> None:

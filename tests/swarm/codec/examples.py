@@ -53,7 +53,7 @@ from spikemesh.swarm.crdt import (
 )
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import ShareRange, hash_removals
-from spikemesh.swarm.crdt.roster import HistoryReset, Revocation
+from spikemesh.swarm.crdt.roster import Budget, HistoryReset, Revocation
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, BufferSpec, TensorSpec, find_chunk_bounds
 
 CHUNK = CHUNK_COORDINATES
@@ -76,6 +76,8 @@ GENESIS = Genesis(
     founder=AUTHOR,
     default_invite=INVITE,
     max_guest_workers=2,
+    budget_tokens=25_000_000_000,
+    round_tokens=20_480,
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
     train={"lr": 0.001},
     outer={},
@@ -133,6 +135,7 @@ RESET_DECISION = sign_decision(
             removed_sealers=(b"\x01" * 32,),
             removed_sample=(GUEST_UPDATE.id,),
         ),
+        budget=Budget(1, 50_000_000_000),
     ),
     GENESIS,
     ADMIN_KEY,

@@ -16,7 +16,6 @@ from blake3 import blake3
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.rounds.submission import QUIET_WAIT_S
 from spikemesh.notices import Code
-from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
 from spikemesh.swarm.roles.guest_validator import MAX_QUEUED, TOLERANCE_NATS
@@ -131,12 +130,12 @@ def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: 
     run_public(scenario, backend)
 
 
-def test_sealer_sets_the_weight_the_round_and_the_clock(backend: Backend) -> None:
+def test_sealer_sets_the_weight_and_the_clock(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
-        await attacker.wait_for_verdicts([attacker.sign(0, weight=WEIGHT_ONE, round=MAX_ROUNDS, clock=1 << 40)])
+        await attacker.wait_for_verdicts([attacker.sign(0, weight=WEIGHT_ONE, clock=1 << 40)])
         (body,) = run.list_guest_updates()
-        assert (body.weight, body.round, body.clock) == (WEIGHT_ONE // 3, 1, 1)
+        assert (body.weight, body.clock) == (WEIGHT_ONE // 3, 1)
         assert (body.loss_change or 0.0) < 0
 
     run_public(scenario, backend)

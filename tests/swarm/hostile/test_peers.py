@@ -93,7 +93,7 @@ def test_connected_outsiders_do_not_change_the_weighting(
         for number in (2, 3):
             await cluster.start(number, node)
         await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
-        rounds = RoundManager(node=node, num_rounds=1, folder=tmp_path, get_pause_reason=lambda: None)
+        rounds = RoundManager(node=node, folder=tmp_path, get_pause_reason=lambda: None)
         rounds.start()
         await connect_sybils(cluster, node, num_sybils)
         assert rounds.measure_participation() == (3, 0.0)

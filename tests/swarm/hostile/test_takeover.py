@@ -108,7 +108,7 @@ def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, 
 
 
 def start_rounds(node: Node, folder: Path) -> RoundManager:
-    rounds = RoundManager(node=node, num_rounds=100, folder=folder, get_pause_reason=lambda: None)
+    rounds = RoundManager(node=node, folder=folder, get_pause_reason=lambda: None)
     rounds.start()
     return rounds
 
@@ -195,16 +195,15 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
 def test_a5_many_keys_dilute_no_more_than_the_virtual_workers(backend: Backend, role: str, tmp_path: Path) -> None:
-    """Each of 200 keys sends a helpful update that claims the last round. Three other members train meanwhile."""
+    """Each of 200 keys sends a helpful update. Three other members train meanwhile."""
 
     async def scenario(attack: Attack) -> None:
         run = attack.run
         await attack.start()
         rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
-        await attack.send([attack.attacker.sign(key, 2, round=MAX_ROUNDS) for key in range(200)])
+        await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
         await attack.assert_unharmed()
         assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
-        assert start_rounds(run.nodes[NEWCOMER], tmp_path).num_completed == 3
         assert rounds.measure_participation() == (4 + MAX_GUEST_WORKERS * (role == "guest"), 0.0)
 
     run_attack(scenario, backend, role)
@@ -230,6 +229,7 @@ def test_a7_false_rounds_do_not_move_a_newcomer(backend: Backend, role: str, tmp
         await attack.start()
         await attack.send([attack.attacker.sign(key, seq, round=MAX_ROUNDS) for key in range(5) for seq in (2, 3)])
         await attack.assert_unharmed()
-        assert start_rounds(await attack.run.start(NEWCOMER), tmp_path).num_completed == 3
+        rounds = start_rounds(await attack.run.start(NEWCOMER), tmp_path)
+        assert rounds.num_completed == 0 and not rounds.is_finished
 
     run_attack(scenario, backend, role)

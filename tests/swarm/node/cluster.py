@@ -11,12 +11,14 @@ from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.round_length import RoundLength
+from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
@@ -34,7 +36,15 @@ from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
 from tests.swarm.transport.memory import Link, MemoryNetwork, MemoryTransport
 
+ROUND_TOKENS = 6
+"""The number of tokens in a round of a `NumpyTrainer` with its default number of steps."""
+
 USER_PAUSE = Notice.warning(Code.PAUSED_ON_REQUEST, "training is paused")
+
+
+def make_budget_genesis(num_updates: int, genesis: Genesis = GENESIS) -> Genesis:
+    """Return the genesis of a run whose budget is this many rounds of a `NumpyTrainer`."""
+    return replace(genesis, budget_tokens=num_updates * ROUND_TOKENS, round_tokens=ROUND_TOKENS)
 
 
 def get_digests(node: Node) -> tuple[bytes, bytes]:
@@ -181,7 +191,9 @@ class NumpyTrainer(LocalModel):
             update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
         )
         self.live = self.base.copy()
-        return RoundResult(delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=8)
+        return RoundResult(
+            delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=2 * self.inner_steps
+        )
 
     def state(self, *, copy: bool) -> dict[str, npt.NDArray[Any]]:
         return {"step": np.array([self.step])}
@@ -220,18 +232,31 @@ class FakeOuterOptimizer:
         self._trainer.live = self._trainer.base + state["local_update"][:]
 
 
+class LimitedRounds(RoundManager):
+    """Also finishes after a number of its own rounds, so that a test can say exactly who publishes what."""
+
+    def __init__(self, num_rounds: int, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._num_rounds = num_rounds
+
+    @property
+    def is_finished(self) -> bool:
+        return super().is_finished or (self.num_completed >= self._num_rounds and not self.is_rolled_back)
+
+
 def make_virtual_volunteer(
     node: Node,
     trainer: NumpyTrainer,
     folder: Path,
-    num_rounds: int,
+    num_rounds: int | None = None,
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
     get_pause_reason: Callable[[], Notice | None] = lambda: None,
 ) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 
-    Steps take no time. Instead, the loop awaits `spend_round` before the first step of each round.
+    Steps take no time. Instead, the loop awaits `spend_round` before the first step of each round. The volunteer trains
+    until the run's budget is spent or, with `num_rounds`, until its key has completed that many rounds.
     """
 
     async def wait_for_jobs(hook: StepHook) -> None:
@@ -252,14 +277,10 @@ def make_virtual_volunteer(
                 hook.after_step(trainer.train_step(hook.progress))
                 await wait_for_jobs(hook)
 
-    return Worker(
-        node=node,
-        loop=run_loop,
-        num_rounds=num_rounds,
-        inner_steps=trainer.inner_steps,
-        folder=folder,
-        get_pause_reason=get_pause_reason,
-    )
+    worker = Worker(node=node, loop=run_loop, folder=folder, get_pause_reason=get_pause_reason)
+    if num_rounds is not None:
+        worker.rounds = LimitedRounds(num_rounds, node=node, folder=folder, get_pause_reason=get_pause_reason)
+    return worker
 
 
 def run_in_cluster(

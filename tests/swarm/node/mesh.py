@@ -179,17 +179,18 @@ class Mesh(Cluster):
         self,
         number: int,
         folder: Path,
-        num_rounds: int,
+        num_rounds: int | None = None,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
+        round_s: float = ROUND_S,
     ) -> tuple[Worker, NumpyTrainer]:
-        """Return a volunteer whose rounds have three steps and take `ROUND_S`."""
+        """Return a volunteer whose rounds have three steps and take `round_s`. See `make_virtual_volunteer`."""
         trainer = NumpyTrainer(number)
         volunteer = make_virtual_volunteer(
             self.nodes[number],
             trainer,
             folder / f"node-{number}",
             num_rounds,
-            spend_round=lambda: asyncio.sleep(ROUND_S),
+            spend_round=lambda: asyncio.sleep(round_s),
             get_pause_reason=get_pause_reason,
         )
         return volunteer, trainer

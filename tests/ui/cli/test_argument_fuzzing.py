@@ -62,7 +62,7 @@ TEXTS = [
     "\x1b[2J\u202e",
     "x" * 5000,
     *"""9/9999999999999 0/0 127.0.0.1:99999 localhost:1 http://u:p@relay --help -- -x = model.d_model=-1
-    model.d_model=[] model.density=none train.num_rounds=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
+    model.d_model=[] model.density=none train.inner_steps=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
     0GB a::b s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
 ]
 
@@ -77,7 +77,7 @@ VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
     "dashboard_bind": "127.0.0.1:0",
     "bucket": "folder s3://bucket/folder",
-    "assignments": "model.d_model=32 train.num_rounds=2",
+    "assignments": "model.d_model=32 train.budget_tokens=1024",
     "device": "auto cpu cuda mps",
     "precision": "auto fp32 bf16 fp16",
     "dtype": "keep bf16 f32",

@@ -42,7 +42,7 @@ def have_converged(*nodes: spikemesh.Run) -> bool:
 
 
 def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Path, run: Run) -> None:
-    options = ("--preset", "tiny", "--rounds", "10000", "--data", text, "--bucket", bucket)
+    options = ("--preset", "tiny", "--tokens", "1B", "--data", text, "--bucket", bucket)
     assert run("init", tmp_path / "one", *options)[0] == 0
     ticket = run("ticket", tmp_path / "one")[1].strip()
     # A local path is only valid on one machine, so the ticket does not include it.

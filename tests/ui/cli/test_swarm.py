@@ -57,7 +57,7 @@ def get_error_line(stderr: str) -> str:
 
 def train_swarm(root: Path, text: Path) -> None:
     """Train a run with three workers, of which one is killed and restarted, and a fourth that joins late."""
-    create_tiny_run(root / "node-0", text, rounds=10)
+    create_tiny_run(root / "node-0", text, rounds=30)
     members = [make_worker(root, number, text) for number in range(4)]
     first, second, third, late = members
     with LocalSwarm([*members]):
@@ -218,7 +218,7 @@ def test_corrupt_store_is_reported(
 
 def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path) -> None:
     preset = tmp_path / "preset.toml"
-    overrides = ("--set", "train.num_rounds=20", "--set", "model.vocab_size=400")
+    overrides = ("--set", "train.budget_tokens=10240", "--set", "model.vocab_size=400")
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
     command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
     process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
@@ -238,7 +238,7 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text())
     workers = report["workers"]
-    assert len(workers) == 5 and report["num_rounds"] == 20 and report["baselines"] is None
+    assert len(workers) == 5 and report["num_updates"] >= 4 * 20 and report["baselines"] is None
     assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
     assert {record.body.name for record in read_records(first.path)} <= {worker["name"] for worker in workers}
     assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()

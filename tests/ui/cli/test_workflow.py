@@ -34,7 +34,7 @@ def test_from_init_to_merging_and_generating(run: Run, text: Path, tmp_path: Pat
     folders = [tmp_path / name for name in ("one", "two")]
     models = []
     for seed, folder in enumerate(folders):
-        settings = (*(f"--set={override}" for override in overrides), "--rounds", "2", "--seed", str(seed))
+        settings = (*(f"--set={override}" for override in overrides), "--tokens", "1024", "--seed", str(seed))
         run_ok("init", folder, "--preset", "tiny", "--data", text, *settings)
         train(folder)
         models.append(folder.with_suffix(".safetensors"))

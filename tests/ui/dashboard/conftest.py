@@ -14,6 +14,7 @@ from tests.hang import HANG_S
 from tests.machine import skip_unsupported
 from tests.network.conftest import lab, lab_works
 from tests.shared import build_once
+from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import default_signals, run, text
 
 __all__ = ["default_signals", "lab", "lab_works", "run", "text"]
@@ -48,7 +49,9 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
 
     def train(root: Path) -> None:
         data = shutil.copytree(text, root / "data")
-        run = spikemesh.create(root / "run", data=data, preset="tiny", rounds=NUM_ROUNDS, buckets=[root / "bucket"])
+        run = spikemesh.create(
+            root / "run", data=data, preset="tiny", tokens=NUM_ROUNDS * TINY_ROUND, buckets=[root / "bucket"]
+        )
         options = {"tensorboard": str(root / "logs")}
         with spikemesh.join(run, bind="127.0.0.1:0", name=HOSTILE_NAME, options=options) as joined:
             joined.wait(HANG_S)

@@ -24,6 +24,7 @@ from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
 from tests.diloco.attached.support import Loop
 from tests.network.lab import PUBLIC_PORT, Lab, both_ways
+from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
@@ -156,7 +157,7 @@ def start_dashboard(folder: Path, bind: str) -> Iterator[str]:
 
 
 def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text: Path, tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", rounds=10_000)
+    run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", tokens=10_000 * TINY_ROUND)
     names = ("ada", "grace", HOSTILE_NAME)
     hosts = [lab.host(name) for name in ("one", "two", "three")]
     ada, grace, _ = volunteers = [

@@ -28,6 +28,8 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         num_records=50,
         num_updates=48,
         num_own_updates=12,
+        num_tokens=int(progress * 2_000_000),
+        budget_tokens=2_000_000,
         num_workers=4,
         num_peers=3,
         num_diverged=0,
@@ -41,14 +43,12 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         worker=WorkerStatistics(
             state="done" if progress >= 1 else "training",
             round=int(24 * progress),
-            num_rounds=24,
             step=240,
             num_tokens=10**6,
             tokens_per_s=10_432.0,
             bytes_per_s=27_800.0,
             loss=loss,
             metrics={"spike_rate": 0.093},
-            progress=progress,
         ),
     )
 

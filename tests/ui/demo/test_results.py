@@ -19,7 +19,7 @@ from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
 
 RESULTS = Results(
     seed=0,
-    num_rounds=9,
+    num_updates=9,
     num_parameters=1000,
     density=0.25,
     workers=[

@@ -84,7 +84,6 @@ class AttachedTraining:
 
     async def make_worker(self, session: NodeSession) -> Worker:
         pauses = PausePolicy(session.folder.path)
-        round_length = self.make_round_length(session.node.ledger.genesis)
 
         def get_pause_reason() -> Notice | None:
             is_finishing = self.learner is not None and self.learner.is_finishing
@@ -102,8 +101,6 @@ class AttachedTraining:
         return Worker(
             node=session.node,
             loop=serve_loop,
-            num_rounds=None,
-            inner_steps=round_length.num_steps,
             folder=session.folder.path,
             get_pause_reason=get_pause_reason,
             restart_hint="Start your training script again to continue.",

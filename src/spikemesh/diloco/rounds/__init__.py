@@ -3,6 +3,7 @@
 Start with `worker.Worker`, which serves one training loop with the other modules:
     manager: Counts the rounds, and signs and publishes their updates.
     participation: Estimates how many workers train, and how far they are ahead.
+    progress: Estimates how much of the budget the swarm has trained, for the learning rate.
     saved_state: The files that hold the training state.
     submission: Submits a guest's update to the sealers.
     throughput: Measures the speed of training.

@@ -13,6 +13,9 @@ last published round. A clean shutdown also saves the state, so training then re
 
 After a rollback, the unfinished round and the optimizer state are discarded, because they were computed from weights
 that the admin has rejected.
+
+Training is finished while the updates that count have as many tokens as the run's budget. The unfinished round is then
+not published, and continues if the budget allows it again.
 """
 
 from __future__ import annotations
@@ -28,12 +31,7 @@ from weakref import ref
 from blake3 import blake3
 
 from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.diloco.rounds.participation import (
-    Activity,
-    count_activity,
-    estimate_participation,
-    skip_to_swarm,
-)
+from spikemesh.diloco.rounds.participation import Activity, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.diloco.rounds.submission import submit_until_decided
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
@@ -45,7 +43,6 @@ from spikemesh.swarm.codec.tensors import are_finite
 from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
@@ -65,18 +62,21 @@ no time for training.
 
 
 class Unpublished(NamedTuple):
-    """How many updates were withheld or refused, and the reason and the round (from 1) of the last one."""
+    """How many updates were withheld or refused, and the reason and the round (from 1) of the last one.
+
+    `num_in_a_row` counts the consecutive rounds up to that one whose updates were all withheld or refused.
+    """
 
     num_updates: int = 0
     reason: str = ""
     round: int = -1
+    num_in_a_row: int = 0
 
 
 class RoundManager:
     """The node's side of a worker's rounds.
 
     Args:
-        num_rounds: Total number of rounds in the run. A node skips those that it has missed, or has fallen behind in.
         folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
     """
@@ -85,13 +85,12 @@ class RoundManager:
         self,
         *,
         node: Node,
-        num_rounds: int,
         folder: Path,
         get_pause_reason: Callable[[], Notice | None],
     ) -> None:
         self._node = node
         self._ledger = node.ledger
-        self.num_rounds = num_rounds
+        self.round_tokens = node.ledger.genesis.round_tokens
         self._node_folder = folder.absolute()
         self._folder = folder / "optimizer"
         self._get_user_pause_reason = get_pause_reason
@@ -102,7 +101,7 @@ class RoundManager:
         self.records = node.ledger.records
         """The records whose deltas make up the weights that training last took."""
         self.num_completed = 0
-        """Number of completed rounds, including those that the run had completed when this node joined."""
+        """The number of rounds that this node has completed, including those of its earlier sessions."""
         self.unpublished = Unpublished()
         self._last_replica: Callable[[], Replica | None] = lambda: None
         """The node's state when training last took it. The reference is weak, so old states are freed."""
@@ -121,9 +120,14 @@ class RoundManager:
         return self.records.manifest.body.rollback_id
 
     @property
+    def newest_records(self) -> RecordSet:
+        """The records that the node has now, including those that training has not taken yet."""
+        return self._ledger.records
+
+    @property
     def is_finished(self) -> bool:
-        """Whether all rounds are complete. A rollback can make this False again."""
-        return self.num_completed >= self.num_rounds and not self.is_rolled_back
+        """Whether the run's budget is spent. After a rollback, training must first discard its state."""
+        return self._ledger.records.is_budget_spent and not self.is_rolled_back
 
     @property
     def is_rolled_back(self) -> bool:
@@ -170,12 +174,11 @@ class RoundManager:
         return reason
 
     def start(self) -> Vector:
-        """Find this node's position in the run, and return the merged weights."""
+        """Find this node's last round, and return the merged weights."""
         with os_errors("creating", self._folder):
             make_folder(self._folder)
         theta = self._materialize(self._ledger.replica)
         self._read_position()
-        self._keep_up()
         # The newest state may belong to an update that the run does not have, because it was refused or dropped.
         submission = self._ledger.submission
         first_seq = max(self._seq, 0 if submission is None else submission.body.seq)
@@ -201,31 +204,14 @@ class RoundManager:
         return True
 
     def _read_position(self) -> None:
-        """Continue after this node's last update, or at the run's round if there is none."""
+        """Continue after this node's last update."""
         records = self.records
         own_id = self._node.id
         latest = records.get_latest(own_id)
-        if latest is not None and latest.guest is None:
-            num_completed = latest.round
-        else:
-            num_completed = max(self._estimate_swarm_rounds(), records.counts.get(own_id, 0))
-        self.num_completed = min(num_completed, self.num_rounds)
+        self.num_completed = 0 if latest is None else latest.round
         self._seq = _find_max_seq(records, own_id)
         activity = count_activity(records)
         self._round_starts = (activity, activity)
-
-    def _estimate_swarm_rounds(self) -> int:
-        reachable_ids = {peer.address.id for peer in list(self._node.peers.reachable())}
-        return min(estimate_completed_rounds(self.records, reachable_ids, ignored=self._node.id), self.num_rounds)
-
-    def _keep_up(self) -> None:
-        """Skip the rounds in which this node has fallen behind, so that all workers end together."""
-        if self.num_rounds == MAX_ROUNDS:  # A run without an end has no schedule to keep up with.
-            return
-        # A round number costs nothing to claim, so some member must also have published that many updates.
-        counts = [count for key, count in self.records.counts.items() if key != self._node.id]
-        swarm_completed = min(self._estimate_swarm_rounds(), max(counts, default=0))
-        self.num_completed = skip_to_swarm(self.num_completed, swarm_completed)
 
     def take_weights(self) -> Vector:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
@@ -236,7 +222,6 @@ class RoundManager:
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
-        self._keep_up()
         return theta
 
     def _materialize(self, replica: Replica) -> Vector:
@@ -270,16 +255,23 @@ class RoundManager:
 
     def measure_participation(self) -> Participation:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
+        self._is_guest = self._node.role == "guest"
+        activity = count_activity(self._ledger.records)
+        participation = self._estimate_participation(activity)
+        self._round_starts = (self._round_starts[1], activity)
+        return participation
+
+    def count_workers(self) -> int:
+        """Estimate how many workers train now, including this one."""
+        return self._estimate_participation(count_activity(self._ledger.records)).num_workers
+
+    def _estimate_participation(self, activity: Activity) -> Participation:
         node = self._node
-        self._is_guest = node.role == "guest"
         latest = self.records.get_latest(node.id)
         # Guests are counted in a few groups, the virtual workers. A guest's own activity is that of its group.
         own = node.id if latest is None or latest.guest is None else latest.guest.virtual_worker
-        activity = count_activity(self._ledger.records)
         num_training_peers = sum(peer.is_training for peer in node.find_members())
-        starts = self._round_starts
-        self._round_starts = (starts[1], activity)
-        return estimate_participation(starts, activity, own, num_training_peers, is_guest=self._is_guest)
+        return estimate_participation(self._round_starts, activity, own, num_training_peers, is_guest=self._is_guest)
 
     async def publish(self, result: RoundResult) -> None:
         """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
@@ -303,7 +295,9 @@ class RoundManager:
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
     def _count_unpublished(self, reason: str, round: int) -> None:
-        self.unpublished = Unpublished(self.unpublished.num_updates + 1, reason, round)
+        last = self.unpublished
+        num_in_a_row = last.num_in_a_row + 1 if round == last.round + 1 else 1
+        self.unpublished = Unpublished(last.num_updates + 1, reason, round, num_in_a_row)
 
     def _make_update(self, result: RoundResult) -> Update:
         return Update(
@@ -315,7 +309,7 @@ class RoundManager:
             delta_hash=blake3(result.delta).digest(),
             delta_bytes=len(result.delta),
             seq=self._seq + 1,
-            round=self.num_completed + 1,
+            round=min(self.num_completed + 1, MAX_ROUNDS),
             clock=self.records.next_clock,
             version_vector=self.records.make_version_vector(self._node.id),
             num_tokens=result.num_tokens,

@@ -27,15 +27,6 @@ def count_activity(records: RecordSet) -> Activity:
     return activity
 
 
-def skip_to_swarm(num_completed: int, swarm_completed: int) -> int:
-    """Return the completed rounds of a worker that skips those in which it has fallen behind the other workers.
-
-    All workers then have about the same learning rate, and end together. Otherwise the slowest would train on alone,
-    and overwrite what the others have learned. A worker may be one round behind, because rounds are not aligned.
-    """
-    return max(num_completed, swarm_completed - 1)
-
-
 def estimate_participation(
     starts: Sequence[Activity], now: Activity, own: bytes | int, num_training_peers: int, *, is_guest: bool = False
 ) -> Participation:

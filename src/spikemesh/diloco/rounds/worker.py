@@ -24,12 +24,14 @@ from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import DatasetStatistics, WorkerStatistics
-from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_count
 
 Result = TypeVar("Result")
+
+MIN_FRUITLESS_ROUNDS = 5
+"""A worker reports that it does not advance the run once this many of its updates in a row were not merged."""
 
 
 @dataclass
@@ -61,9 +63,9 @@ class _RoundStart(NamedTuple):
 
     rollback_id: int = -1
     round: int = 0
-    num_steps: int = 0
     num_tokens: int = 0
     num_bytes: int = 0
+    num_merged_tokens: int = 0
     time_s: float = 0.0
 
 
@@ -82,8 +84,6 @@ class Worker:
 
     Args:
         loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
-        num_rounds: The length of the run, or None if it has no fixed end.
-        inner_steps: The number of steps per round, from which the remaining time is estimated.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
         get_reader_status: Returns the current state of the dataset's reader.
@@ -99,8 +99,6 @@ class Worker:
         *,
         node: Node,
         loop: Callable[[Worker], Awaitable[None]],
-        num_rounds: int | None,
-        inner_steps: int,
         folder: Path,
         dataset: DatasetStatistics | None = None,
         get_reader_status: Callable[[], ReaderStatus] = ReaderStatus,
@@ -112,11 +110,7 @@ class Worker:
     ) -> None:
         self._node = node
         self._loop = loop
-        self._has_fixed_end = num_rounds is not None
-        self._inner_steps = inner_steps
-        self.rounds = RoundManager(
-            node=node, num_rounds=num_rounds or MAX_ROUNDS, folder=folder, get_pause_reason=get_pause_reason
-        )
+        self.rounds = RoundManager(node=node, folder=folder, get_pause_reason=get_pause_reason)
         self._state = "starting"
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
@@ -131,7 +125,7 @@ class Worker:
     # --- In the node's event loop
 
     async def run(self) -> None:
-        """Serve the loop until the run is complete. Call this again after `wait_for_rollback`.
+        """Serve the loop until the run's budget is spent. Call this again after `wait_until_unfinished`.
 
         If canceled, ask the loop to stop, and serve it until it has published its update or saved its state.
         """
@@ -147,12 +141,19 @@ class Worker:
         await self._check_loss_if_due()
         self._state = "done"
 
-    async def wait_for_rollback(self) -> None:
-        """Wait until the admin rolls the run back, which may leave rounds to train again.
+    async def wait_until_unfinished(self) -> None:
+        """Wait until the admin raises the budget or removes updates, or until a partition's updates stop counting.
 
-        Other workers may still be training, so keep measuring the merged model meanwhile.
+        The last updates of other workers may still arrive, so keep measuring the merged model meanwhile.
         """
-        while not self.rounds.is_rolled_back:
+        async with asyncio.TaskGroup() as group:
+            checking = group.create_task(self._check_loss_forever())
+            await self._node.admission.wait_for(lambda: not self.rounds.is_finished)
+            checking.cancel()
+        self._state = "starting"
+
+    async def _check_loss_forever(self) -> None:
+        while True:
             await self._check_loss_if_due()
             await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
 
@@ -164,26 +165,29 @@ class Worker:
         rounds = self.rounds
         totals = self._totals
         losses = self.detector.losses
-        remaining_steps = (rounds.num_rounds - rounds.num_completed) * self._inner_steps
         pause_reason = rounds.pause_reason or self._get_reader_status().wait_reason
         return WorkerStatistics(
             state="paused" if pause_reason else self._state,
             pause_reason=pause_reason,
             round=rounds.num_completed,
-            num_rounds=rounds.num_rounds if self._has_fixed_end else None,
             step=totals.num_steps,
             num_tokens=totals.num_tokens,
             tokens_per_s=self._throughput.tokens_per_s,
             bytes_per_s=self._throughput.bytes_per_s,
             loss=totals.loss,
             held_out_loss=losses[-1].loss_nats if losses else None,
-            eta_s=self._throughput.estimate_remaining_s(remaining_steps) if self._has_fixed_end else None,
+            eta_s=self._estimate_remaining_s(),
             metrics=totals.metrics,
-            progress=rounds.num_completed / rounds.num_rounds,
             num_unpublished=rounds.unpublished.num_updates,
             notices=tuple(self._find_notices()),
             restart_hint=self._restart_hint,
         )
+
+    def _estimate_remaining_s(self) -> float | None:
+        records = self.rounds.newest_records
+        if records.budget_tokens is None:
+            return None
+        return self._throughput.estimate_remaining_s(max(0, records.budget_tokens - records.num_tokens))
 
     def _find_notices(self) -> Iterator[Notice]:
         if not self._totals.is_loss_finite:
@@ -193,6 +197,15 @@ class Worker:
         if unpublished.num_updates:
             # Recent means the last two rounds, because a guest's very last update may still await its verdict.
             is_recent = unpublished.round >= self.rounds.num_completed - 1
+            if is_recent and unpublished.num_in_a_row >= MIN_FRUITLESS_ROUNDS:
+                # Such rounds use no budget, so a worker that is alone would otherwise train forever without a word.
+                yield Notice.error(
+                    Code.NOT_ADVANCING,
+                    f"none of your last {unpublished.num_in_a_row} updates was merged, so this node does not bring the "
+                    "run any closer to its end",
+                    hint=f"The last one was {unpublished.reason}. Stop the node, and check your dataset and hardware.",
+                    num_in_a_row=unpublished.num_in_a_row,
+                )
             make_notice = Notice.warning if is_recent else Notice.info
             yield make_notice(
                 Code.UPDATE_NOT_MERGED,
@@ -236,9 +249,9 @@ class Worker:
         self._round_start = _RoundStart(
             rollback_id=rollback_id,
             round=self.rounds.num_completed,
-            num_steps=self._totals.num_steps,
             num_tokens=self._totals.num_tokens,
             num_bytes=self._totals.num_bytes,
+            num_merged_tokens=self.rounds.newest_records.num_tokens,
             time_s=self._node.clock.monotonic_s(),
         )
 
@@ -250,8 +263,8 @@ class Worker:
         start = self._round_start
         totals = self._totals
         self._throughput.record_round(
-            num_steps=totals.num_steps - start.num_steps,
             num_tokens=totals.num_tokens - start.num_tokens,
             num_bytes=totals.num_bytes - start.num_bytes,
+            num_other_tokens=max(0, self.rounds.newest_records.num_tokens - start.num_merged_tokens),
             duration_s=self._node.clock.monotonic_s() - start.time_s,
         )

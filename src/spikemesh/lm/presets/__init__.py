@@ -35,11 +35,13 @@ PRESET_NAMES = tuple(sorted(_FILES))
 DEFAULT_PRESET = "nano"
 """The preset that new runs and the demo use unless another one is given."""
 
-ROUNDS_KEY = "train.num_rounds"
+BUDGET_KEY = "train.budget_tokens"
 
 COMMON_NAMES = {
     "lr": "learning_rate",
-    "epochs": "num_rounds",
+    "epochs": "budget_tokens",
+    "num_rounds": "budget_tokens",
+    "max_steps": "budget_tokens",
     "hidden_size": "d_model",
     "n_embd": "d_model",
     "intermediate_size": "d_ff",
@@ -116,13 +118,13 @@ def parse_overrides(assignments: Sequence[str]) -> dict[str, object]:
     return overrides
 
 
-def with_rounds(overrides: Mapping[str, object], rounds: int | None) -> Mapping[str, object]:
-    """Add `rounds` to the overrides as `train.num_rounds`. Raise `ValueError` if the overrides already set that key."""
-    if rounds is None:
+def with_budget(overrides: Mapping[str, object], budget_tokens: int | None) -> Mapping[str, object]:
+    """Add the budget to the overrides, unless it is None. Raise `ValueError` if the overrides already set it."""
+    if budget_tokens is None:
         return overrides
-    if ROUNDS_KEY in overrides:
-        raise ValueError(f"rounds and {ROUNDS_KEY} set the same value; pass only one of them")
-    return {**overrides, ROUNDS_KEY: rounds}
+    if BUDGET_KEY in overrides:
+        raise ValueError(f"tokens and {BUDGET_KEY} set the same value; pass only one of them")
+    return {**overrides, BUDGET_KEY: budget_tokens}
 
 
 def flatten_sections(sections: Mapping[str, object]) -> dict[str, object]:

@@ -71,11 +71,13 @@ def measure_device(
     runner = TBPTTRunner(batches, train_config, accumulator=accumulator)
     losses = []
     seconds = []
+    lr = 0.0
     progress.begin("training", 1 + num_steps, "steps")
     for step in range(1 + num_steps):
+        lr = train_config.compute_lr(0.0, lr)
         start_s = time.perf_counter()
         with SpikeMeter(model) as meter:
-            report = runner.train_step(model, optimizer, step, train_config.lr_at((1 + step) / train_config.num_steps))
+            report = runner.train_step(model, optimizer, step, lr)
         _ = meter.mean_rate  # The trainer reads it too. That waits for the device to finish the step.
         seconds.append(time.perf_counter() - start_s)
         assert report.loss is not None

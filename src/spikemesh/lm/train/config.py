@@ -8,10 +8,12 @@ values.
 from __future__ import annotations
 
 import math
-from typing import Annotated, Literal
+from collections.abc import Iterator
+from typing import Annotated, Literal, Self
 
 from msgspec import Meta
 
+from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
 from spikemesh.utils.config import BaseConfig
 
 MAX_BATCH_TOKENS = 1 << 22
@@ -20,8 +22,11 @@ MAX_BATCH_TOKENS = 1 << 22
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
 
-    num_rounds: Annotated[int, Meta(ge=1, le=1 << 20, description="Training rounds. Each ends with one update.")] = 48
-    inner_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="AdamW steps per round.")] = 20
+    budget_tokens: Annotated[
+        int, Meta(ge=1, le=MAX_BUDGET_TOKENS, description="Tokens that all workers together train on.")
+    ] = 1_000_000
+    """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
+    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="AdamW steps per round.")] = 20
     """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
@@ -45,7 +50,10 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     depth_lr_exponent: Annotated[
         float, Meta(ge=0, le=2, description="Divide the LR of each block's output matrix by num_layers ** this value.")
     ] = 0.0
-    warmup_ratio: Annotated[float, Meta(ge=0, le=1, description="Fraction of the run spent on linear warmup.")] = 0.05
+    warmup_steps: Annotated[int, Meta(ge=1, le=1 << 20, description="Steps of each worker's linear warmup.")] = 50
+    decay_ratio: Annotated[
+        float, Meta(ge=0, le=1, description="Last fraction of the budget, over which the LR decays linearly.")
+    ] = 0.5
     min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
     swarm_beta1: Annotated[
@@ -64,9 +72,23 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
             raise ValueError(f"a batch can hold at most {MAX_BATCH_TOKENS} tokens; reduce batch_size or seq_len")
 
     @property
+    def round_tokens(self) -> int:
+        """The number of tokens in one round of one worker."""
+        return self.inner_steps * self.batch_size * self.seq_len
+
+    @property
+    def num_updates(self) -> int:
+        """The number of rounds, of all workers together, that spend the budget."""
+        return math.ceil(self.budget_tokens / self.round_tokens)
+
+    @property
     def num_steps(self) -> int:
-        """The number of inner steps that one worker takes in the whole run."""
-        return self.num_rounds * self.inner_steps
+        """The number of steps in those rounds."""
+        return self.num_updates * self.inner_steps
+
+    def with_num_updates(self, num_updates: int) -> Self:
+        """Return a copy whose budget is this many rounds, of all workers together."""
+        return self.replace(budget_tokens=num_updates * self.round_tokens)
 
     def compute_max_change(self, total_lr: float) -> float:
         """Return the limit on the root-mean-square change of the weights in a round, above which an update is withheld.
@@ -77,15 +99,24 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         """
         return 2 * (1 + self.weight_decay) * total_lr
 
-    def lr_at(self, progress: float, own_progress: float = 1.0) -> float:
-        """Return the learning rate of a schedule with linear warmup and cosine decay.
+    def compute_lr(self, progress: float, last_lr: float) -> float:
+        """Return the learning rate of a worker's next step, in a warmup-stable-decay schedule (Hu et al. 2024).
+
+        The rate rises by at most one step of the warmup per step. That covers a raised budget as well as a worker that
+        has just joined, whose first Adam steps would otherwise move every weight by the full learning rate.
 
         Args:
-            progress: Fraction of the run that has passed, in [0, 1].
-            own_progress: Steps taken by this worker, as a fraction of `num_steps`. Warmup follows the smaller of the
-                two fractions, so a worker that joins late also warms up. Without warmup, that worker's first Adam steps
-                would move every weight by the full learning rate.
+            progress: The fraction of the budget that the swarm has trained, in [0, 1].
+            last_lr: The learning rate of this worker's previous step, or 0 before its first.
         """
-        warmup = min(1.0, min(progress, own_progress) / self.warmup_ratio) if self.warmup_ratio > 0 else 1.0
-        cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
-        return self.learning_rate * warmup * (self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine)
+        remaining = max(0.0, 1 - progress)
+        decay = 1.0 if remaining >= self.decay_ratio else remaining / self.decay_ratio
+        scheduled_lr = self.learning_rate * (self.min_lr_ratio + (1 - self.min_lr_ratio) * decay)
+        return min(scheduled_lr, last_lr + self.learning_rate / self.warmup_steps)
+
+    def iter_lrs(self, num_steps: int) -> Iterator[float]:
+        """Yield the learning rate of each step of a run in which one worker takes `num_steps` steps."""
+        lr = 0.0
+        for step in range(num_steps):
+            lr = self.compute_lr(step / num_steps, lr)
+            yield lr

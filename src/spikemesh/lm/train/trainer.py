@@ -120,6 +120,7 @@ class Trainer(LocalModel):
         self._held_out = None if held_out is None else TokenizedText(held_out, config.tokenizer)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(self.batches, train_config, accumulator=self._accumulator)
+        self._last_lr = 0.0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
@@ -150,7 +151,7 @@ class Trainer(LocalModel):
         return self._accumulator.plan
 
     def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
-        """Train as a worker of a run, until the run is complete or the node stops.
+        """Train as a worker of a run, until the run's budget is spent or the node stops.
 
         Args:
             save_position: Receives the position in the text at the end of each round, and when training ends.
@@ -173,7 +174,7 @@ class Trainer(LocalModel):
         save_position(self.batches.spans.position)
 
     def train(self, num_steps: int, progress: float) -> list[StepReport]:
-        """Take `num_steps` steps without a node. `progress` is that of the first step."""
+        """Take `num_steps` steps without a node, as the only worker. `progress` is that of the first step."""
         reports = []
         for index in range(num_steps):
             report = self.train_step(progress + index / self.train_config.num_steps)
@@ -185,12 +186,12 @@ class Trainer(LocalModel):
         """Take one step, which the caller must then have the learner count.
 
         Args:
-            progress: The completed fraction of the run, from 0 to 1. It sets the learning rate.
+            progress: The fraction of the budget that the swarm has trained, from 0 to 1. It sets the learning rate.
         """
-        train_config = self.train_config
-        lr = train_config.lr_at(progress, self._optimizer.num_steps / train_config.num_steps)
+        lr = self.train_config.compute_lr(progress, self._last_lr)
         with SpikeMeter(self.model) as meter:
             report = self._runner.train_step(self.model, self._optimizer, self.learner.step, lr)
+        self._last_lr = lr
         self._round_lr += lr
         return replace(report, metrics={"spike_rate": meter.mean_rate})
 
@@ -220,15 +221,17 @@ class Trainer(LocalModel):
         """Restart AdamW, like a worker that has just joined, but continue with new batches."""
         self._optimizer.reset()
         self._runner.reset()
+        self._last_lr = 0.0
         self._round_lr = 0.0
 
     def state(self, *, copy: bool) -> Tensors:
-        return {**self._optimizer.state(copy=copy), "round_lr": np.array([self._round_lr], np.float64)}
+        lrs = np.array([self._last_lr, self._round_lr], np.float64)
+        return {**self._optimizer.state(copy=copy), "lrs": lrs}
 
     def load_state(self, state: State) -> None:
-        check_state(state, {"round_lr": ((1,), np.float64)})
+        check_state(state, {"lrs": ((2,), np.float64)})
         self._optimizer.load_state(state)
-        self._round_lr = state["round_lr"][0:1].item()
+        self._last_lr, self._round_lr = state["lrs"][0:2].tolist()
 
 
 class DeviceWeights:

@@ -36,6 +36,18 @@ MIN_PREFIX_DIGITS = 4
 MemberRole = Literal["sealer", "member", "guest", "banned", "revoked"]
 
 
+class BudgetStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How much of its budget a run has trained. `spikemesh admin budget --json` prints the same fields.
+
+    Attributes:
+        num_tokens: The number of tokens in the updates that count, as far as this node knows.
+        budget_tokens: The number at which all workers stop. None for a run that is trained with `attach`.
+    """
+
+    num_tokens: int
+    budget_tokens: int | None
+
+
 class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     """One update of a run. `spikemesh admin log --json` prints the same fields.
 
@@ -47,7 +59,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
         is_guest: Whether a sealer validated the update and published it on behalf of a guest.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The worker's training round. For a guest's update, it is the round that the members had reached.
+        round: The worker's training round, by its own count.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
         share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
@@ -106,6 +118,11 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
     sealers: tuple[str, ...]
     active_invites: tuple[str, ...]
     revoked_invites: tuple[str, ...]
+
+
+def read_budget(folder: RunFolder) -> BudgetStatus:
+    records = read_records(folder.path)
+    return BudgetStatus(num_tokens=records.num_tokens, budget_tokens=records.budget_tokens)
 
 
 def read_members(folder: RunFolder) -> Members:

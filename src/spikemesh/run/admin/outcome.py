@@ -52,6 +52,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
+        num_tokens: The number of tokens in the updates that count afterward.
+        budget_tokens: The run's budget afterward. None for a run that is trained with `attach`.
+        old_budget_tokens: The budget before the command, if the command changed it.
         loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
         loss_after_nats: The evaluation loss without them.
         ticket: The ticket of a new invite. It is a secret.
@@ -86,6 +89,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     unseen_sealers: tuple[str, ...] = ()
     added_sealers: tuple[str, ...] = ()
     removed_sealers: tuple[str, ...] = ()
+    num_tokens: int = 0
+    budget_tokens: int | None = None
+    old_budget_tokens: int | None = None
     loss_before_nats: float | None = None
     loss_after_nats: float | None = None
     ticket: str | None = None
@@ -158,6 +164,9 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         unseen_sealers=_format_keys((new.sealers & unseen) - founder),
         added_sealers=_format_keys(new.sealers - old.sealers),
         removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
+        num_tokens=after.num_tokens,
+        budget_tokens=after.budget_tokens,
+        old_budget_tokens=None if before.budget_tokens == after.budget_tokens else before.budget_tokens,
     )
 
 

@@ -13,11 +13,14 @@ import os
 import re
 import time
 from collections.abc import Sequence
+from decimal import Decimal
 from numbers import Integral
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from spikemesh.errors import DataError, TicketError, check_is_list
+from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
+from spikemesh.utils.units import format_tokens
 
 MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
@@ -188,6 +191,18 @@ def check_seed(seed: int) -> int:
     if not isinstance(seed, Integral) or not 0 <= seed <= MAX_SEED:
         raise ValueError(f"expected a seed from 0 to {MAX_SEED}, got {seed!r:.80}")
     return seed
+
+
+def parse_tokens(value: int | float | str) -> int:
+    """Parse a run's budget, which is a number of tokens such as `2000`, `500k`, `10M`, `25B`, `1.5T` or `1e9`."""
+    match = re.fullmatch(r"([0-9]{1,20}(?:\.[0-9]{1,20})?(?:e\+?[0-9]{1,2})?)([kmbt]?)", str(value).strip().lower())
+    if match is None:
+        raise ValueError(f"expected a number of tokens such as 500k, 10M, 25B or 1.5T, got {value!r:.60}")
+    factors = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
+    num_tokens = Decimal(match[1]) * factors[match[2]]
+    if not 1 <= num_tokens <= MAX_BUDGET_TOKENS or num_tokens != int(num_tokens):
+        raise ValueError(f"expected a whole number of tokens from 1 to {format_tokens(MAX_BUDGET_TOKENS)}, got {value}")
+    return int(num_tokens)
 
 
 def parse_duration(text: str) -> float:

@@ -12,7 +12,14 @@ from pathlib import Path
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
+from spikemesh.utils.units import (
+    ID_DIGITS,
+    format_bytes,
+    format_count,
+    format_duration,
+    format_token_progress,
+    quote_path,
+)
 
 POLLS_PER_PROGRESS_UPDATE = 120
 """The node calls `Announcer.poll` twice a second, so this gives one progress line per minute."""
@@ -134,7 +141,7 @@ class Announcer:
                 yield notice
         self._topics = {notice.topic for notice in notices}
 
-        if self._was_paused and pause is None:
+        if self._was_paused and pause is None and stats.progress < 1:  # The end of the run also ends a pause.
             yield Notice.info(Code.TRAINING_RESUMED, "training resumed")
         self._was_paused = pause is not None
 
@@ -152,12 +159,12 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
             yield worker.pause_reason.text
         elif worker.state != "training":
             yield worker.state
-        elif worker.num_rounds is None:
+        elif stats.budget_tokens is None:
             yield f"round {worker.round + 1}"
-        else:  # After its last round, a worker is still training until it has evaluated the model.
-            yield f"round {min(worker.round + 1, worker.num_rounds)} of {worker.num_rounds}"
-        if worker.state == "training" and worker.eta_s is not None:
-            yield f"{format_duration(worker.eta_s)} left"
+    if stats.budget_tokens is not None:
+        yield format_token_progress(stats.num_tokens, stats.budget_tokens)
+    if worker is not None and worker.state == "training" and worker.eta_s is not None:
+        yield f"{format_duration(worker.eta_s)} left"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if worker is not None:

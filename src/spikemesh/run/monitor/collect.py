@@ -20,7 +20,6 @@ from spikemesh.run.monitor.statistics import (
     PeerStatistics,
     WorkerShare,
 )
-from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -68,7 +67,8 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_records=len(records),
         num_updates=records.num_visible,
         num_own_updates=records.counts.get(node.id, 0),
-        num_tokens=_count_tokens(records),
+        num_tokens=records.num_tokens,
+        budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
         num_waiting=len(records.waiting),
         num_discarded=sum(tally.num_discarded for tally in tallies) + shares.count(0),
@@ -113,11 +113,6 @@ def _describe_peer(node: Node, peer: Peer, routes: Mapping[bytes, Route]) -> Pee
         num_records_behind=node.ledger.recent_replicas.count_gained(peer.set_digest, len(node.ledger.records)),
         route=routes.get(peer.address.id) if peer.is_reachable else None,
     )
-
-
-def _count_tokens(records: RecordSet) -> int:
-    num_sealed = sum(tally.num_tokens for tally in records.manifest.tallies.workers.values())
-    return num_sealed + sum(record.body.num_tokens for record in records.unsealed.values())
 
 
 def _find_reversible_since_s(ledger: Ledger) -> float | None:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
-from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, quote_path
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
 STALE_AFTER_S = 60.0
 """The age at which statistics are stale. A running node saves them twice per second, except while it starts."""
@@ -119,16 +119,19 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
 
 
 def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
-    """Return the notice of a running node that has no more rounds to train."""
+    """Return the notice of a running worker whose run has spent its budget."""
     num_unpublished = 0 if stats.worker is None else stats.worker.num_unpublished
-    text = "all rounds have been trained"
+    text = f"the run's budget of {format_tokens(stats.budget_tokens or 0)} tokens has been trained"
     hint = _suggest_model_use(stats, folder)
     if not stats.num_own_updates and num_unpublished:
         text += ", but none of your updates was merged"
         hint += f" To see why none was merged, run `spikemesh status {quote_path(folder)}`."
     elif not stats.num_own_updates:
         text += " by other nodes, so none is left for you"
-        hint += f" To continue in a new run, use `spikemesh init NEW_FOLDER --from {quote_path(folder)}`."
+    if stats.sealing.is_admin:
+        hint += f" To train further, use `spikemesh admin budget {quote_path(folder)} TOKENS`."
+    else:
+        hint += " Training resumes if the admin raises the budget."
     return Notice.info(
         Code.TRAINING_FINISHED,
         f"{text}; still serving peers",

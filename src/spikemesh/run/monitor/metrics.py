@@ -28,6 +28,7 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "merged_updates", stats.num_updates, "Updates in the merged model."
     yield "merged_own_updates", stats.num_own_updates, "Updates in the merged model that this node trained."
     yield "merged_tokens", stats.num_tokens, "Tokens that the workers of the merged updates report."
+    yield "run_budget_tokens", stats.budget_tokens, "Merged tokens at which training ends."
     yield "merged_workers", stats.num_workers, "Nodes with an update in the merged model."
     yield "peers_reachable", stats.num_peers, "Peers that this node can reach."
     yield "peers_diverged", stats.num_diverged, "Peers with the same updates as this node but other weights."
@@ -47,7 +48,7 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     if worker is None:
         return
     yield "train_active", int(worker.state == "training"), "1 while training, and 0 while paused or finished."
-    yield "train_rounds", worker.round, "Completed rounds."
+    yield "train_rounds", worker.round, "Rounds that this node has completed."
     yield "train_tokens_per_second", worker.tokens_per_s, "Training speed."
     if worker.bytes_per_s:
         yield "train_text_bytes_per_second", worker.bytes_per_s, "Training speed in bytes of text."

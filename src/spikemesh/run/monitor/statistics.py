@@ -99,12 +99,10 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     """One of "starting", "training", "paused" or "done"."""
     round: int
-    num_rounds: int | None
-    """None if the user's loop decides when to stop."""
+    """The number of rounds that this node has completed."""
     num_tokens: int
+    """The number of tokens that this node has trained on since it started."""
     tokens_per_s: float
-    progress: float
-    """Completed fraction of the run, from 0 to 1."""
     pause_reason: Notice | None = None
     """Why training is paused. It is None in the other states."""
     step: int = 0
@@ -117,7 +115,7 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     metrics: dict[str, float] = {}
     """Further numbers that the latest training step has reported, by name."""
     eta_s: float | None = None
-    """Estimated time until the last round ends, based on the recent rounds."""
+    """Estimated time until the budget is spent, at the swarm's speed during this node's recent rounds."""
     num_unpublished: int = 0
     """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
     notices: tuple[Notice, ...] = ()
@@ -227,7 +225,9 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     num_own_updates: int
     num_tokens: int = 0
-    """Number of tokens that the workers of all updates report having trained on."""
+    """The run's progress: the number of tokens in the updates that count, as their workers report it."""
+    budget_tokens: int | None = None
+    """The number of tokens at which training ends. None if the workers' own loops decide when to stop."""
     num_averaged: int = 0
     """The number of updates that count in part, because their branch of a partition is averaged with another."""
     num_waiting: int = 0
@@ -296,6 +296,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     unreachable_relay: str = ""
     """The name of this node's relays if it needs them and cannot reach any, or else ""."""
     uses_public_relays: bool = False
+
+    @property
+    def progress(self) -> float:
+        """The fraction of the budget that is spent, from 0 to 1. It is 0 if the run has no budget."""
+        return 0.0 if self.budget_tokens is None else min(1.0, self.num_tokens / self.budget_tokens)
 
     @property
     def is_about_to_average(self) -> bool:

@@ -21,7 +21,7 @@ from spikemesh.swarm.codec.canonical import HASH_BYTES, encode, is_strictly_asce
 from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster
-from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS, MAX_COUNTER
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -118,6 +118,9 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     for revocation in body.revocations:
         keys += [revocation.invite, *revocation.kept]
     yield from _check_sizes(keys)
+    if body.budget is not None:
+        yield from check_range("number of a budget", body.budget.number, 1, MAX_COUNTER)
+        yield from check_range("tokens of a budget", body.budget.num_tokens, 1, MAX_BUDGET_TOKENS)
 
     reset = body.reset
     if reset is None:

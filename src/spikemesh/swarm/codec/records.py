@@ -31,7 +31,7 @@ from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
-from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, Scalar
+from spikemesh.swarm.crdt.records import FORMAT, MAX_BUDGET_TOKENS, MAX_COUNTER, Scalar
 from spikemesh.utils.coordinates import TensorSpec
 
 if TYPE_CHECKING:
@@ -235,6 +235,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from check_range("length of the architecture's name", len(genesis.architecture), 0, MAX_NAME_CHARS)
+    yield from _find_budget_problems(genesis)
     yield from _find_config_problems("model", genesis.model)
     yield from _find_config_problems("train", genesis.train)
     yield from _find_config_problems("outer", genesis.outer)
@@ -246,6 +247,14 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
     yield from _find_buffer_problems(genesis)
     yield from _find_local_tensor_problems(genesis)
+
+
+def _find_budget_problems(genesis: Genesis) -> Iterator[str]:
+    if genesis.budget_tokens is not None and genesis.round_tokens is not None:
+        yield from check_range("budget_tokens", genesis.budget_tokens, 1, MAX_BUDGET_TOKENS)
+        yield from check_range("round_tokens", genesis.round_tokens, 1, MAX_TOKENS)
+    elif genesis.budget_tokens is not None or genesis.round_tokens is not None:
+        yield "a genesis must have both budget_tokens and round_tokens, or neither"
 
 
 def _find_tensor_problems(spec: TensorSpec) -> Iterator[str]:

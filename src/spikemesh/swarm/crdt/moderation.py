@@ -3,7 +3,7 @@
 `decide` is the entry point. Its input is a `RecordSet`: a node's decisions (the *roster*), manifest and tail. Nodes are
 named by their public *keys*, and an update is *visible* if it counts toward the model.
 
-A command that only affects keys, such as an invite or a plain ban, results in one decision. If a command removes
+A command that only affects keys or the budget, such as an invite, results in one decision. If a command removes
 updates or a sealer, its decision also holds a *history reset*, which prescribes how the history of all later manifests
 must start, and it comes with the first such manifest. Removed updates normally stay in the history, marked as
 *retracted* (singly) or *rolled back* (with all later ones). See docs/design/membership.md.
@@ -28,7 +28,7 @@ from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
+from spikemesh.swarm.crdt.roster import Budget, Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
 from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, copy_shares, make_manifest, restore_rivals, seal
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
@@ -86,7 +86,13 @@ class Rollback(msgspec.Struct, frozen=True, tag=True):
     id: bytes
 
 
-Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | Rollback
+class SetBudget(msgspec.Struct, frozen=True, tag=True):
+    """Let the run train on this many tokens in all, including those that it has trained on already."""
+
+    num_tokens: int
+
+
+Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | Rollback | SetBudget
 
 
 class Draft(NamedTuple):
@@ -156,7 +162,7 @@ def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None
     return _draft_reset(records, effects, restored, "restore")
 
 
-# --- Effects on keys
+# --- Effects on keys and on the budget
 
 
 def _find_effects(records: RecordSet, action: Action) -> _Effects:
@@ -172,6 +178,8 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
             effects = _ban_key(records, body, action)
         case BanInvite():
             effects = _ban_invite(records, body, action)
+        case SetBudget():
+            effects = _Effects(_set_budget(records, body, action.num_tokens))
         case Retract() | Rollback():
             effects = _Effects(body)
     sealers = records.roster.sealers
@@ -186,6 +194,15 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
 def _start_decision(records: RecordSet) -> DecisionBody:
     manifest = records.manifest.body
     return DecisionBody(run_id=manifest.run_id, seq=len(records.roster.decisions), num_updates=manifest.num_updates)
+
+
+def _set_budget(records: RecordSet, body: DecisionBody, num_tokens: int) -> DecisionBody:
+    budget = records.roster.budget
+    if budget is None:
+        raise ModerationError("this run has no budget, because each worker's own script decides when to stop.")
+    if num_tokens == budget.num_tokens:
+        raise ModerationError(f"the budget is already {num_tokens:,} tokens.")
+    return replace(body, budget=Budget(budget.number + 1, num_tokens))
 
 
 def _add_invite(records: RecordSet, body: DecisionBody, action: AddInvite) -> DecisionBody:

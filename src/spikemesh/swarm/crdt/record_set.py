@@ -218,6 +218,24 @@ class RecordSet:
         sealed = Counter({key: tally.num_updates for key, tally in self.manifest.tallies.workers.items()})
         return sealed + Counter(record.body.worker for record in self.unsealed.values())
 
+    @cached_property
+    def num_tokens(self) -> int:
+        """The run's progress: the number of tokens in the visible updates whose share is not 0."""
+        tallies = self.manifest.tallies.workers.values()
+        num_sealed = sum(tally.num_tokens - tally.num_discarded_tokens for tally in tallies)
+        return num_sealed + sum(record.body.num_tokens for record in self.unsealed.values() if record.share)
+
+    @property
+    def budget_tokens(self) -> int | None:
+        """The run's current budget, or None if it has none."""
+        budget = self.roster.budget
+        return None if budget is None else budget.num_tokens
+
+    @property
+    def is_budget_spent(self) -> bool:
+        """Whether training is complete. A larger budget or the removal of updates can make this False again."""
+        return self.budget_tokens is not None and self.num_tokens >= self.budget_tokens
+
     def get_latest(self, key: bytes) -> Update | None:
         """Return the newest visible update of the worker `key`: its last sealed one, or a later one in the tail."""
         candidates = []

@@ -25,6 +25,9 @@ FULL_SHARE = 128
 MAX_COUNTER = 1 << 48
 """The largest sequence number, clock, rollback id, reset number or Unix time."""
 
+MAX_BUDGET_TOKENS = 10**15
+"""The largest budget. JavaScript and Prometheus can still represent it exactly."""
+
 Scalar = bool | int | float | str
 
 
@@ -63,6 +66,9 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         max_guest_workers: In a public run, the number of workers that all guests together count as. 0 in a private run.
         architecture: Names the code that can run the model. A node stores and merges the weights of any architecture.
         dataset: Describes the data to train on and the validation set, in a format that belongs to `architecture`.
+        budget_tokens: The number of tokens that all workers together train on, until the admin decides otherwise. None
+            if the workers' own loops decide when to stop, as with `attach`.
+        round_tokens: The number of tokens in one round of one worker. It is None exactly if `budget_tokens` is.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
@@ -86,6 +92,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     max_guest_workers: int = 0
     architecture: str = ""
     dataset: bytes = b""
+    budget_tokens: int | None = None
+    round_tokens: int | None = None
     model: dict[str, Scalar]
     train: dict[str, Scalar]
     outer: dict[str, Scalar]
@@ -106,6 +114,12 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def num_coordinates(self) -> int:
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
+
+    def find_excess_claim(self, update: Update) -> str | None:
+        """Return why an update claims more tokens than it may, or None. Otherwise one update could spend the budget."""
+        if self.round_tokens is None or update.num_tokens <= self.round_tokens:
+            return None
+        return f"the update claims {update.num_tokens} tokens, but a round of this run has {self.round_tokens}"
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -142,12 +156,11 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
         seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
-        round: The round that produced the delta, counted from 1. A joining node uses this number to estimate
-            how far the run has progressed.
+        round: The round that produced the delta, among those of the node that trained it, counted from 1.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         version_vector: For each other worker, the sequence number of the newest update that the signer had received, as
             encoded by `branches.encode_version_vector`. An update without one, such as a guest's, is on no branch.
-        num_tokens: Number of tokens that the round trained on.
+        num_tokens: Number of tokens that the round trained on. They count toward the run's budget.
         step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.
         time_s: Unix time of signing, by the signer's clock.
         name: The display name of the node that trained the update. It is untrusted text.

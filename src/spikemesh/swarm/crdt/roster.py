@@ -1,4 +1,4 @@
-"""The roster: all of the admin's decisions, and who may publish and seal as a result.
+"""The roster: all of the admin's decisions, and as a result who may publish and seal, and how long the run trains.
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
 named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
@@ -7,6 +7,7 @@ holds one. A *guest* has no invite, so a sealer tests its update and signs it in
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
 *rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/rival-resets.md.
+Only a `Budget` replaces an earlier one, and of rival budgets the higher number wins in the same way.
 """
 
 from __future__ import annotations
@@ -46,6 +47,17 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     invite: bytes
     kept: tuple[bytes, ...] = ()
+
+
+class Budget(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Sets the number of tokens that the run trains on, counted from its start.
+
+    Attributes:
+        number: One more than that of any budget that the admin's node knew. The genesis's budget has the number 0.
+    """
+
+    number: int
+    num_tokens: int
 
 
 class HistoryReset(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -91,6 +103,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         exempt: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
             admin has seen them, and may need one of them as the target of a rollback.
         reset: The new history reset, if the decision removes updates or a sealer.
+        budget: The run's new budget, if the decision changes it.
     """
 
     run_id: bytes
@@ -102,6 +115,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     sealers: tuple[bytes, ...] = ()
     exempt: tuple[bytes, ...] = ()
     reset: HistoryReset | None = None
+    budget: Budget | None = None
 
     def excludes(self, update: Update) -> bool:
         """Return whether this decision bans an update's worker, revokes its invite, or removes the guest's sealer."""
@@ -155,6 +169,7 @@ class Roster:
             invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
             sealers=(genesis.founder,),
             reset=reset,
+            budget=None if genesis.budget_tokens is None else Budget(0, genesis.budget_tokens),
         )
         return cls(genesis.admin, {run_id: Decision(run_id, body, b"")})
 
@@ -179,6 +194,17 @@ class Roster:
     def iter_bodies(self) -> Iterator[DecisionBody]:
         """Yield the content of each decision, oldest first."""
         return (decision.body for decision in self._ordered)
+
+    @cached_property
+    def budget(self) -> Budget | None:
+        """The budget with the highest number, and then the highest decision id. None if the genesis has no budget."""
+        budgets = {
+            (decision.body.budget.number, decision.id): decision.body.budget
+            for decision in self.decisions.values()
+            if decision.body.budget is not None
+        }
+        has_initial_budget = any(number == 0 for number, _ in budgets)
+        return budgets[max(budgets)] if has_initial_budget else None
 
     # --- Members
 

@@ -2,7 +2,8 @@
 
 Status displays, the admin's commands and the workers need these totals, and a history can be too long to read each
 time. `Manifest.with_tallies_from` therefore calls `update_tallies` with only the entries in which a new manifest
-differs from the last one. Only `Tally.latest` affects the model, by showing which updates wait for a sealer.
+differs from the last one. Only `Tally.latest` affects the model, by showing which updates wait for a sealer. The tokens
+decide when training ends.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
 their public keys. A *guest* is a worker without an invite, and each guest's update is booked to one of a few numbered
@@ -45,6 +46,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
         num_discarded: The number of sealed updates whose share is 0.
         num_tokens: The number of tokens of the sealed updates.
+        num_discarded_tokens: How many of those tokens are in updates whose share is 0.
         guest_loss_change: The sum of the loss changes that sealers have measured for a guest's sealed updates, in nats.
         max_seq: The highest sequence number, even of an update that no longer counts.
         invites: The public keys of the invites that the worker has used.
@@ -59,6 +61,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     num_averaged: int = 0
     num_discarded: int = 0
     num_tokens: int = 0
+    num_discarded_tokens: int = 0
     guest_loss_change: float = 0.0
     max_seq: int = 0
     invites: frozenset[bytes] = frozenset()
@@ -177,6 +180,7 @@ class _Editor:
         tally.num_updates += sign
         if entry.record.share == 0:
             tally.num_discarded += sign
+            tally.num_discarded_tokens += sign * body.num_tokens
         elif entry.record.share < FULL_SHARE:
             tally.num_averaged += sign
         tally.num_tokens += sign * body.num_tokens

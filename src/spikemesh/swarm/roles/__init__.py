@@ -5,7 +5,6 @@ Modules:
     sealer: A sealer signs manifests.
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
     guest_validator: In a public run, a sealer also tests the updates of *guests*, the workers without an invite.
-    member_rounds: Estimates how many rounds the run has completed.
 """
 
 from typing import Literal

@@ -27,7 +27,6 @@ from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, 
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.swarm.crdt import Guest, Record, RecordSet, Update
-from spikemesh.swarm.roles.member_rounds import estimate_completed_rounds
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
@@ -177,6 +176,8 @@ class GuestValidator:
             return _refuse("the run was rolled back after this round began")
         if body.delta_bytes > self._ledger.max_delta_bytes:
             return _refuse(f"the delta has {body.delta_bytes} bytes, but the limit is {self._ledger.max_delta_bytes}")
+        if excess := self._ledger.genesis.find_excess_claim(body):
+            return _refuse(excess)
         return None
 
     async def _download_and_judge(self, body: Update, source: Source) -> Verdict:
@@ -235,7 +236,6 @@ class GuestValidator:
             proof=None,
             guest=Guest(body.signer, virtual_worker),
             weight=weight,
-            round=max(1, estimate_completed_rounds(records, ())),
             clock=records.next_clock,
             version_vector=None,
             time_s=int(self._context.clock.time_s()),

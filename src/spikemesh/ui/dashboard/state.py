@@ -94,7 +94,6 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     has_bucket: bool = False
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     round: int | None = None
-    num_rounds: int | None = None
     eta_s: float | None = None
     tokens_per_s: float | None = None
     bytes_per_s: float | None = None
@@ -211,7 +210,6 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         has_bucket=bool(stats.buckets),
         loss_unit=stats.loss_unit,
         round=worker.round if worker else None,
-        num_rounds=worker.num_rounds if worker else None,
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
         bytes_per_s=training.bytes_per_s if training else None,

@@ -62,8 +62,8 @@ def train_baselines(
         num_steps = math.ceil(num_tokens / step_tokens)
         progress.begin(f"training the {name} baseline", num_steps, "steps")
         num_bytes = 0
-        for step in range(num_steps):
-            report = runner.train_step(model, optimizer, step, config.lr_at(step / num_steps))
+        for step, lr in enumerate(config.iter_lrs(num_steps)):
+            report = runner.train_step(model, optimizer, step, lr)
             num_bytes += report.num_bytes
             progress.advance(1)
         loss_nats = held_out_loss(model, corpus.held_out_text, progress)

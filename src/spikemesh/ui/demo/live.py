@@ -20,6 +20,7 @@ from rich.text import Text
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import format_bpb, format_compact, format_log_time
 from spikemesh.ui.display.progress import LINE_PERIOD_S
+from spikemesh.utils.units import format_token_progress
 
 
 class Row(NamedTuple):
@@ -60,7 +61,7 @@ def show_swarm() -> Iterator[SwarmDisplay]:
 
 def render_table(rows: Sequence[Row]) -> Table:
     """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
-    headers = ("worker", "state", "", "round", "loss (bpb)", "tokens/s", "bytes/s", "digest")
+    headers = ("worker", "state", "", "rounds", "loss (bpb)", "tokens/s", "bytes/s", "digest")
     table = Table(*headers, box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:
@@ -69,8 +70,8 @@ def render_table(rows: Sequence[Row]) -> Table:
         table.add_row(
             name,
             Text(status.state, "green"),
-            ProgressBar(total=1, completed=status.progress, width=10),
-            f"{status.round}/{status.num_rounds}",
+            ProgressBar(total=1, completed=statistics.progress, width=10),
+            str(status.round),
             "–" if status.loss is None else format_bpb(status.loss),
             format_compact(status.tokens_per_s),
             format_compact(status.bytes_per_s),
@@ -80,11 +81,13 @@ def render_table(rows: Sequence[Row]) -> Table:
 
 
 def summarize(rows: Sequence[Row]) -> str:
-    """Describe all workers in one line, with the round of the fastest and the mean training loss."""
-    statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
+    """Describe all workers in one line, with the run's progress and the mean training loss."""
+    nodes = [row.statistics for row in rows if row.statistics]
+    statuses = [node.worker for node in nodes if node.worker]
     parts = [f"{sum(row.is_running for row in rows)} workers"]
-    if statuses:
-        parts.append(f"round {max(status.round for status in statuses)}/{statuses[0].num_rounds}")
+    if nodes:
+        newest = max(nodes, key=lambda node: node.num_tokens)
+        parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
     if losses := [status.loss for status in statuses if status.loss is not None]:
         parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
     return " · ".join(parts)

@@ -18,7 +18,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.train import TrainConfig, bigram_loss, held_out_loss
+from spikemesh.lm.train import bigram_loss, held_out_loss
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -59,7 +59,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     seed: int
-    num_rounds: int
+    num_updates: int
     num_parameters: int
     density: float
     workers: list[WorkerResult]
@@ -94,7 +94,7 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
     return Results(
         seed=seed,
-        num_rounds=TrainConfig.from_dict(RunFolder(folder / FOUNDER).read_genesis().train).num_rounds,
+        num_updates=len(records),
         num_parameters=num_parameters,
         density=model.config.layout.density,
         workers=[
@@ -138,7 +138,7 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
     bigram = format_bpb(results.bigram_loss_nats)
     rows = [
         ("Model", f"{results.num_parameters:,} trainable parameters"),
-        ("Training", f"{results.num_rounds} rounds, {_describe_text(num_tokens, num_bytes)}"),
+        ("Training", f"{results.num_updates} updates, {_describe_text(num_tokens, num_bytes)}"),
         ("Wall time", format_duration(results.wall_s)),
         ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
         ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),

@@ -23,6 +23,7 @@ from spikemesh.lm.data import Corpus
 from spikemesh.lm.dataset_setup import choose_founder_options
 from spikemesh.lm.worker_data import check_enough_text
 from spikemesh.run.config.node_config import decode_dataset, encode_dataset
+from spikemesh.lm.presets import BUDGET_KEY, load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.demo.baselines import train_baselines
@@ -62,7 +63,7 @@ def run_demo(
         folder: Holds the workers' folders and the report.
         data: The dataset. None means that of the finished demo in `folder`, or else Python's standard library.
         seed: Seeds the initial weights and the batch order.
-        preset: A preset name or the path of a TOML file. The demo trains all of its rounds.
+        preset: A preset name or the path of a TOML file. The demo's budget is the preset's for each of four workers.
         fresh: Delete an existing demo in `folder` first.
         compare: Also train two baselines without a swarm: a single worker, and centralized training on all data.
         dashboard_url: Where the caller serves the founder's dashboard, if it does. It is printed before training.
@@ -133,7 +134,10 @@ def _train(folder: Path, options: DemoOptions, preset: str, dashboard_url: str |
         founder = RunFolder(folder / FOUNDER)
         data = corpus if options.data else None
         worker_options = choose_founder_options(decode_dataset(options.data), corpus.listing) if options.data else {}
-        create_run(founder, data=data, name="demo", preset=preset, seed=options.seed, progress=progress)
+        overrides = {BUDGET_KEY: NUM_SHARDS * load_preset(preset).train.budget_tokens}
+        create_run(
+            founder, data=data, name="demo", preset=preset, overrides=overrides, seed=options.seed, progress=progress
+        )
     if dashboard_url is not None:
         Console().print(Text.assemble("\n  Watch the run live at ", (dashboard_url, "bold cyan"), "\n"), soft_wrap=True)
 

@@ -58,7 +58,7 @@ def train_swarm(folder: Path, *, seed: int, options: Mapping[str, object]) -> No
                 statuses = [row.statistics.worker for row in rows if row.statistics and row.statistics.worker]
                 if schedule:
                     due_at, name, text = schedule[0]
-                    if any(status.progress >= due_at for status in statuses):
+                    if any(row.statistics.progress >= due_at for row in rows if row.statistics):
                         del schedule[0]
                         if workers[name].pid is None:
                             workers[name].start(ticket)
@@ -88,7 +88,7 @@ def _make_worker(folder: Path, name: str, seed: int, options: Mapping[str, objec
 def _start_together(workers: Sequence[NodeProcess]) -> str:
     """Start the founder, then all others at once, and return the founder's ticket.
 
-    The founder is paused meanwhile. Otherwise it would train the first rounds alone, and the others would skip them.
+    The founder is paused meanwhile. Otherwise it would train the first part of the budget alone.
     """
     founder, *others = workers
     write_pause(founder.folder.path, Pause(since_s=time.time()))

@@ -1,8 +1,8 @@
 """`spikemesh admin` and its subcommands, which invite members and moderate a run.
 
-This module only parses and prints, and `run.admin` does the work. `sealer`, `ban`, `retract` and `rollback` go through
-`Run`, which shows a preview before it signs the decision. `SPIKING_MODEL` supplies the functions that need the model,
-such as measuring the held-out loss.
+This module only parses and prints, and `run.admin` does the work. `budget`, `sealer`, `ban`, `retract` and `rollback`
+go through `Run`, which shows a preview before it signs the decision. `SPIKING_MODEL` supplies the functions that need
+the model, such as measuring the held-out loss.
 
 `run.admin.commands` is imported inside the functions that use it, because it needs the optional `node` dependencies,
 and `members` and `log` must work without them.
@@ -20,8 +20,8 @@ import typer
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.admin.history import LogEntry, read_log, read_members
-from spikemesh.run.config.parsing import check_invite_name
+from spikemesh.run.admin.history import LogEntry, read_budget, read_log, read_members
+from spikemesh.run.config.parsing import check_invite_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.model_functions import ModelFunctions
@@ -37,11 +37,11 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.moderation import confirm_preview, describe_delivery, format_time_since, print_outcome
 from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, quote_path
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_token_progress, quote_path
 
 admin = typer.Typer(
-    help="Invite members and moderate a run.\n\n"
-    "Any member can run `members`, `log` and `sync`. The other commands need the run's admin key.",
+    help="Invite members, change the budget and moderate a run.\n\n"
+    "Any member can run `members`, `log` and `sync`, and see the budget. Everything else needs the run's admin key.",
     no_args_is_help=True,
 )
 
@@ -78,6 +78,42 @@ def invite(
         return
     print(outcome.ticket)
     typer.echo(describe_delivery(outcome, folder), err=True)
+
+
+@admin.command(cls=Subcommand)
+def budget(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    tokens: Annotated[
+        str | None,
+        typer.Argument(metavar="TOKENS", help="The new budget, such as 10M or 25B, counted from the start of the run."),
+    ] = None,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Show or change how many tokens the run trains on.
+
+    All workers train until their updates together have this many tokens. The learning rate decays over the last part
+    of the budget, so to end a run early, leave it some tokens for that. If you raise the budget of a finished run,
+    the workers that are still running resume on their own. Only the run's admin can change the budget.
+
+    \b
+    Examples:
+      spikemesh admin budget my-run
+      spikemesh admin budget my-run 50B
+    """
+    if tokens is None:
+        status = read_budget(RunFolder.open_existing(folder))
+        if as_json:
+            print_json(status)
+            return
+        print(format_token_progress(status.num_tokens, status.budget_tokens))
+        if status.budget_tokens is None:
+            print("this run has no budget, because each worker's own script decides when to stop")
+        return
+    with usage_errors("TOKENS"):
+        num_tokens = parse_tokens(tokens)
+    run = _open_run(folder, dry_run=dry_run, yes=True, as_json=as_json)
+    print_outcome(run.set_budget(num_tokens), folder, as_json=as_json)
 
 
 @admin.command(cls=Subcommand)
@@ -214,7 +250,7 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
         entry.worker[:ID_DIGITS],
         entry.name,
         "(guest)" if entry.is_guest else entry.invite,
-        "" if entry.is_guest else entry.round,
+        entry.round,
         format_bytes(entry.num_bytes),
         "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",
         *([loss] if measure else []),
@@ -311,7 +347,7 @@ def rollback(
     """Return the run to its state before an update, or to a restore point.
 
     This removes the update and all later ones. The command first shows how much work would be lost, and the evaluation
-    loss either way. Workers train the removed rounds again on their own. If someone did harm on purpose, ban them
+    loss either way. Workers train the removed tokens again on their own. If someone did harm on purpose, ban them
     first. Only the run's admin can roll back, and `spikemesh status` shows how far. A restore point needs no
     deltas, and so reaches further.
 

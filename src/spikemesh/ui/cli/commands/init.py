@@ -13,8 +13,8 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
-from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_rounds
-from spikemesh.run.config.parsing import MAX_SEED, check_run_name
+from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
+from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
@@ -32,7 +32,7 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import format_tokens, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import Inheritance, RunRequest, TokenizerFit
@@ -87,11 +87,12 @@ def init(
             help="Seed for the initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N.",
         ),
     ] = 0,
-    rounds: Annotated[
-        int | None,
+    tokens: Annotated[
+        str | None,
         typer.Option(
-            help="Number of rounds that each worker trains. A round is a fixed number of optimizer steps, after "
-            "which the worker shares its weight update. Same as --set train.num_rounds=N. Default: the preset's."
+            metavar="N",
+            help="The run's budget: the number of tokens that all workers together train on, such as 500k, 10M or 25B. "
+            "You can change it later with `spikemesh admin budget`. Default: the preset's.",
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
@@ -120,14 +121,14 @@ def init(
     \b
     Examples:
       spikemesh init my-run --data ./books
-      spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT
+      spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT --tokens 1B
       spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init --show nano > my-preset.toml
     """
     with usage_errors("--set"):
         set_values = parse_overrides(assignments or ())
-    with usage_errors("--rounds"):
-        overrides = with_rounds(set_values, rounds)
+    with usage_errors("--tokens"):
+        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     if show is not None:
         with usage_errors():
             preset_toml = format_preset(show, overrides=overrides)
@@ -159,7 +160,7 @@ def init(
         public=public,
     )
     if model is not None and is_attached_source(model):
-        unused = ["data", "column", "preset", "assignments", "rounds", "eval_data"]
+        unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
     run = RunFolder(folder)
     with show_progress() as progress, usage_errors():
@@ -203,6 +204,10 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if genesis.architecture == ARCHITECTURE:
         layout = read_model_config(genesis).layout
         print(f"the model has {format_model_size(layout.num_weights, layout.num_parameters)}")
+    if genesis.budget_tokens is not None:
+        command = f"spikemesh admin budget {quote_path(run.path)} TOKENS"
+        budget = format_tokens(genesis.budget_tokens)
+        print(f"the workers will together train on {budget} tokens. To change that: {command}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
     command = f"spikemesh admin sealer {quote_path(run.path)} KEY"

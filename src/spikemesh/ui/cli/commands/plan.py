@@ -22,7 +22,7 @@ from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
 from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
-from spikemesh.utils.units import format_bytes, format_count, format_duration
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
     from spikemesh.lm.planner import RunPlan
@@ -164,7 +164,7 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     text = format_bytes(plan.text_bytes)
-    yield "length", f"{plan.num_tokens:,} tokens or {text} of text (`init --rounds {plan.num_rounds}`)"
+    yield "length", f"{plan.num_tokens:,} tokens or {text} of text (`init --tokens {format_tokens(plan.num_tokens)}`)"
     timing = plan.timing
     if timing is None:
         return

@@ -28,7 +28,15 @@ from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.units import LossUnit, format_bytes, format_count, format_duration, nats_to_bits, quote_path
+from spikemesh.utils.units import (
+    LossUnit,
+    format_bytes,
+    format_count,
+    format_duration,
+    format_token_progress,
+    nats_to_bits,
+    quote_path,
+)
 
 NAME_COLUMNS = 15
 """The width of the label column. A 64-digit hash still fits next to a label on an 80-column terminal."""
@@ -101,6 +109,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "node", stats.id
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
+    if stats.budget_tokens is not None:
+        yield "progress", _describe_progress(stats, is_running=is_running)
     yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
     for notice in find_notices(stats, is_running=is_running):
         yield notice.level, str(notice)
@@ -108,6 +118,14 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
         yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
+
+
+def _describe_progress(stats: NodeStatistics, *, is_running: bool) -> str:
+    progress = format_token_progress(stats.num_tokens, stats.budget_tokens)
+    worker = stats.worker
+    if is_running and worker is not None and worker.state == "training" and worker.eta_s is not None:
+        return f"{progress}, {format_duration(worker.eta_s)} left"
+    return progress
 
 
 def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) -> Iterator[tuple[str, str]]:
@@ -196,7 +214,10 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         path = quote_path(folder)
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
         export = f"spikemesh export {path} -o model.safetensors"
-        yield "next steps", f"{generate}{export}\nspikemesh init NEW --from {path}"
+        extend = (
+            f"spikemesh admin budget {path} TOKENS" if stats.sealing.is_admin else f"spikemesh init NEW --from {path}"
+        )
+        yield "next steps", f"{generate}{export}\n{extend}"
 
 
 def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: bool) -> str:
@@ -205,8 +226,7 @@ def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: 
     loss = "" if worker.loss is None else f", loss {unit.format(worker.loss)}"
     is_state_current = is_running or worker.state == "done"  # A stopped node may have last saved "training".
     state = f"{worker.state}, " if is_state_current else ""
-    total = "" if worker.num_rounds is None else f" of {worker.num_rounds}"
-    return f"{state}round {worker.round}{total}{speed}{loss}"
+    return f"{state}{format_count(worker.round, 'round')}{speed}{loss}"
 
 
 def _build_dataset_rows(dataset: DatasetStatistics, num_final_updates: int | None) -> Iterator[tuple[str, str]]:

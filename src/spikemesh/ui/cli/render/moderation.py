@@ -20,7 +20,14 @@ import typer
 from spikemesh.errors import ModerationError
 from spikemesh.run.admin.outcome import Outcome
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
-from spikemesh.utils.units import ID_DIGITS, format_count, format_duration, nats_to_bits, quote_path
+from spikemesh.utils.units import (
+    ID_DIGITS,
+    format_count,
+    format_duration,
+    format_token_progress,
+    nats_to_bits,
+    quote_path,
+)
 
 MEMBER_POINT_HINT = "Ask for the file, and pass it to `--restore` of `spikemesh admin sealer`"
 
@@ -31,8 +38,8 @@ def format_time_since(time_s: float) -> str:
 
 
 def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
-    """Show a preview and return whether to sign. Only naming a sealer needs no confirmation, as it costs nobody."""
-    if preview.added_sealers and not dry_run:
+    """Show a preview and return whether to sign. A new sealer or budget discards nothing, and is signed at once."""
+    if (preview.added_sealers or preview.old_budget_tokens) and not dry_run:
         return True
     will_ask = not dry_run and not yes
     if not (dry_run and as_json):
@@ -77,6 +84,10 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     if preview.added_sealers:
         yield f"this names the sealer {', '.join(preview.added_sealers)}"
         return
+    if preview.old_budget_tokens:
+        yield f"this changes {_describe_budget_change(preview)}"
+        yield from _describe_remaining(preview)
+        return
     yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
@@ -92,8 +103,8 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     yield from _describe_sum(preview)
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
-    if preview.is_rollback:
-        yield "workers will train the removed rounds again, even if they have finished"
+    if preview.removed_updates and preview.budget_tokens is not None:
+        yield from _describe_remaining(preview)
     if preview.num_restored_updates:
         restored = format_count(preview.num_restored_updates, "other update")
         yield f"the restore point has {restored}, which will count again"
@@ -104,6 +115,19 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"evaluation loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
     for risk in preview.risks.values():
         yield f"warning: {risk}"
+
+
+def _describe_budget_change(outcome: Outcome) -> str:
+    return f"the budget from {outcome.old_budget_tokens:,} to {outcome.budget_tokens:,} tokens"
+
+
+def _describe_remaining(outcome: Outcome) -> Iterator[str]:
+    assert outcome.budget_tokens is not None
+    progress = format_token_progress(outcome.num_tokens, outcome.budget_tokens)
+    if outcome.num_tokens < outcome.budget_tokens:
+        yield f"that leaves the run at {progress}. Running workers train the rest, even if they have finished"
+    else:
+        yield f"that leaves the run at {progress}, so no worker trains any further"
 
 
 def _describe_state(preview: Outcome) -> Iterator[str]:
@@ -147,6 +171,9 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(outcome.kept_keys)}"
         command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.revoked_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
+    if outcome.old_budget_tokens:
+        yield f"changed {_describe_budget_change(outcome)}"
+        yield from _describe_remaining(outcome)
     if outcome.added_sealers:
         yield f"named the sealer {', '.join(outcome.added_sealers)}"
     if outcome.removed_sealers:

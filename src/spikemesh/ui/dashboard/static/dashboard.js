@@ -113,16 +113,23 @@ function showNode() {
     node.loss_unit.symbol,
     measured !== state.metrics_log.at(-1) && `at ${formatTime(measured?.time_s)}`,
   ];
-  const round = `${whole.format(node.round)}${node.num_rounds ? ` of ${whole.format(node.num_rounds)}` : ""}`;
+  const tokensDetail = [
+    numbers.budget_tokens && `of ${formatCount(numbers.budget_tokens)}`,
+    node.eta_s && `${formatDuration(node.eta_s)} left`,
+  ];
   showFacts("totals", [
     measured && [
       "Held-out batch loss",
       formatLoss(measured.held_out_loss * node.loss_unit.scale),
       lossDetail.filter(Boolean).join(" "),
     ],
-    node.round != null && ["Rounds", round, node.eta_s && `${formatDuration(node.eta_s)} left`],
+    (numbers.num_tokens || numbers.budget_tokens) && [
+      "Merged tokens",
+      formatCount(numbers.num_tokens),
+      tokensDetail.filter(Boolean).join(", "),
+    ],
     ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
-    numbers.num_tokens && ["Merged tokens", formatCount(numbers.num_tokens)],
+    node.round != null && ["Your rounds", whole.format(node.round)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
     node.bytes_per_s && ["Text read", `${formatBytes(node.bytes_per_s)}/s`],
     ...Object.entries(node.metrics).map(([name, value]) => [formatLabel(name), value.toPrecision(3)]),

@@ -1,0 +1,44 @@
+"""Estimate how much of the run's budget the swarm has trained, including the rounds that are not published yet.
+
+The learning rate follows this estimate. The published tokens alone would do for a long run, but they grow in jumps of
+up to one round of every worker, and in a short run the whole decay may fall within one such jump.
+"""
+
+from __future__ import annotations
+
+import math
+
+
+class ProgressEstimate:
+    """Assumes that all workers train as fast as this one, as far as the published updates allow that.
+
+    Args:
+        round_tokens: The number of tokens in one round of one worker.
+
+    Attributes:
+        num_workers: The number of workers that train, including this one. The caller keeps it up to date.
+    """
+
+    def __init__(self, round_tokens: int) -> None:
+        self._round_tokens = round_tokens
+        self._num_tokens = 0
+        self.num_workers = 1
+
+    def count_step(self, num_tokens: int) -> None:
+        """Count a step of this worker, and assume that each other worker has taken one too."""
+        self._num_tokens += self.num_workers * num_tokens
+
+    def update(self, known_tokens: int, budget_tokens: int) -> float:
+        """Correct the estimate, and return it as a fraction of the run, from 0 to 1.
+
+        Args:
+            known_tokens: The tokens of the published updates, plus those that this worker has not published yet.
+            budget_tokens: The run's current budget.
+        """
+        # Each other worker has between none and a whole round of unpublished tokens.
+        most_tokens = known_tokens + (self.num_workers - 1) * self._round_tokens
+        self._num_tokens = min(max(self._num_tokens, known_tokens), most_tokens)
+
+        # Only whole rounds are published, so the run ends with the round that reaches the budget.
+        final_tokens = math.ceil(budget_tokens / self._round_tokens) * self._round_tokens
+        return min(1.0, self._num_tokens / final_tokens)
