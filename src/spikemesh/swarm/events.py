@@ -21,6 +21,8 @@ MAX_EVENTS_PER_CODE = 20
 """Maximum number of events with one code per period, across all peers."""
 MAX_TRACKED_TOPICS = 4096
 """Maximum number of (code, subject) pairs whose rate is tracked. The least recently used is forgotten first."""
+UNLIMITED_CODES = frozenset({Code.TRAINING_FINISHED, Code.RUN_REOPENED})
+"""`Run.wait` follows these events, so it would hang or return early if one were dropped."""
 
 Listener = Callable[[Notice], None]
 
@@ -41,6 +43,13 @@ class EventBus:
 
     def emit(self, event: Notice) -> None:
         """Deliver `event` to all listeners, unless it exceeds a rate limit. Any thread may call this."""
+        allowed = event if event.code in UNLIMITED_CODES else self._apply_limits(event)
+        if allowed is not None:
+            for listener in self._listeners:
+                listener(allowed)
+
+    def _apply_limits(self, event: Notice) -> Notice | None:
+        """Return `event` with the number of events that it stands for, or None if it must be dropped."""
         topic = event.topic
         now_s = self._clock.monotonic_s()
         topic_limit = self._topic_limits.setdefault(topic, _RateLimit(1))
@@ -50,13 +59,12 @@ class EventBus:
         code_limit = self._code_limits.setdefault(event.code, _RateLimit(MAX_EVENTS_PER_CODE))
         if not topic_limit.has_capacity(now_s) or not code_limit.try_acquire(now_s):
             topic_limit.num_suppressed += 1
-            return
+            return None
         topic_limit.try_acquire(now_s)
         if topic_limit.num_suppressed:
             event = msgspec.structs.replace(event, count=event.count + topic_limit.num_suppressed)
         topic_limit.num_suppressed = 0
-        for listener in self._listeners:
-            listener(event)
+        return event
 
 
 class _RateLimit:

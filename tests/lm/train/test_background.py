@@ -123,7 +123,7 @@ class Session:
         setattr(owner, name, wait_and_call)
 
     def is_loop_ahead(self) -> bool:
-        is_last_round = self.node.ledger.records.num_visible == CONFIG.num_updates - 1
+        is_last_round = self.node.ledger.records.num_tokens + CONFIG.round_tokens >= CONFIG.budget_tokens
         return is_last_round or self.trainer.learner.round_steps >= LAG_STEPS
 
     def hold_compression(self) -> None:

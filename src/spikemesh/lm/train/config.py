@@ -13,7 +13,6 @@ from typing import Annotated, Literal, Self
 
 from msgspec import Meta
 
-from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
 from spikemesh.utils.config import BaseConfig
 
 MAX_BATCH_TOKENS = 1 << 22
@@ -22,9 +21,9 @@ MAX_BATCH_TOKENS = 1 << 22
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
 
-    budget_tokens: Annotated[
-        int, Meta(ge=1, le=MAX_BUDGET_TOKENS, description="Tokens that all workers together train on.")
-    ] = 1_000_000
+    budget_tokens: Annotated[int, Meta(ge=1, le=10**15, description="Tokens that all workers together train on.")] = (
+        1_000_000
+    )
     """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
     inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="AdamW steps per round.")] = 20
     """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
