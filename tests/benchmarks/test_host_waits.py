@@ -22,7 +22,7 @@ def test_slow_rebase_counts_for_the_round_and_for_the_rebase(monkeypatch: pytest
         rebase(*args)
 
     monkeypatch.setattr(OuterOptimizer, "rebase", rebase_slowly)
-    preset = load_preset("tiny", {"train.warmup_ratio": 0.0, "train.inner_steps": 8})
+    preset = load_preset("tiny", {"train.warmup_steps": 1, "train.inner_steps": 8})
     waits = host_waits.measure_waits(preset, step_s=0.0, in_background=False)
     assert len(waits.round_s) == len(waits.rebase_s) == host_waits.NUM_ROUNDS
     assert min(waits.round_s + waits.rebase_s) >= DELAY_S

@@ -146,7 +146,7 @@ def measure_waits(preset: Preset, *, step_s: float, in_background: bool) -> Wait
 
 def report_host_waits(report: Report) -> None:
     """Report the loop's waits. Only those with jobs in the background, as on a GPU, have targets."""
-    preset = load_preset("1b", {"train.warmup_ratio": 0.0})
+    preset = load_preset("1b", {"train.warmup_steps": 1})
     note = f"median of {NUM_ROUNDS} on the CPU, with steps that sleep for {STEP_S} s"
     round_note = f"{note}; includes swapping the weights for evaluation, but no forward pass"
     for mode, in_background in (("foreground", False), ("background", True)):

@@ -173,6 +173,7 @@ class StepHook:
     def _end_round(self) -> None:
         self._worker.end_round()
         participation = self._rounds.measure_participation()
+        self._estimate.num_workers = participation.num_workers
         ended = self._learner.end_round(participation)
         self.is_publishing = True
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
@@ -203,7 +204,8 @@ class StepHook:
             self._take_merged_weights()
         if rounds.is_finished:  # The budget may be spent even after a rollback.
             return Outcome.STOP
-        self._estimate.num_workers = rounds.count_workers()
+        if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
+            self._estimate.num_workers = rounds.count_workers()
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
         return Outcome.CONTINUE
 

@@ -21,14 +21,14 @@ from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.lm.create import create_run
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.dataset_setup import choose_founder_options
+from spikemesh.lm.presets import BUDGET_KEY, load_preset
 from spikemesh.lm.worker_data import check_enough_text
 from spikemesh.run.config.node_config import decode_dataset, encode_dataset
-from spikemesh.lm.presets import BUDGET_KEY, load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.demo.baselines import train_baselines
 from spikemesh.ui.demo.results import Results, describe_results, evaluate_demo
-from spikemesh.ui.demo.swarm import FOUNDER, train_swarm
+from spikemesh.ui.demo.swarm import FOUNDER, NUM_FIRST_WORKERS, train_swarm
 from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files import write_file_atomic
@@ -134,7 +134,7 @@ def _train(folder: Path, options: DemoOptions, preset: str, dashboard_url: str |
         founder = RunFolder(folder / FOUNDER)
         data = corpus if options.data else None
         worker_options = choose_founder_options(decode_dataset(options.data), corpus.listing) if options.data else {}
-        overrides = {BUDGET_KEY: NUM_SHARDS * load_preset(preset).train.budget_tokens}
+        overrides = {BUDGET_KEY: NUM_FIRST_WORKERS * load_preset(preset).train.budget_tokens}
         create_run(
             founder, data=data, name="demo", preset=preset, overrides=overrides, seed=options.seed, progress=progress
         )
