@@ -51,7 +51,7 @@ class Runs:
         self.root = root
         self._preset = preset
         self._num_rounds = num_rounds
-        self.description = f"`{preset}`, {NUM_HONEST} honest volunteers, {num_rounds} rounds each"
+        self.description = f"`{preset}`, {NUM_HONEST} honest volunteers, a budget of {num_rounds} rounds each"
 
     def create(self, name: str, *, is_public: bool = False) -> LocalRun:
         return LocalRun(self.root / name, self._preset, self._num_rounds, is_public=is_public)
@@ -98,14 +98,14 @@ def measure_poison(report: Report, runs: Runs) -> None:
         run.add_volunteers(poisoner="poisoner")
         poisoner = run.volunteers[-1]
         run.wait_until(lambda: bool(poisoner.read_measurements("weight")))
-        noticed_round = min(run.honest[0].round + ROUNDS_UNNOTICED, run.num_rounds)
-        run.wait_until(lambda: run.honest[0].round >= noticed_round)
+        noticed_round = run.honest[0].round + ROUNDS_UNNOTICED
+        run.wait_until(lambda: run.honest[0].round >= noticed_round or run.honest[0].worker.state == "done")
         found = find_poison(run.command("admin log", "--measure", "--limit", 0))
         if found["name"] != poisoner.name:
             raise RuntimeError(f"the log points to an honest volunteer: {found}")
         run.command("admin ban", found["worker"], "--yes")
         outcome = run.command("admin rollback", found["id"], "--yes")
-        run.volunteers.remove(poisoner)  # It keeps running, but it can no longer finish its rounds.
+        run.volunteers.remove(poisoner)  # It keeps running, but it can no longer train.
         run.wait_until(lambda: all(node.statistics().reset_number >= outcome["reset_number"] for node in run.honest))
     note = f"measured by `admin log --measure`; the poisoner reported {CLAIMED_LOSS_CHANGE}"
     report.record("found.loss_change", found["loss_change_nats"], NATS, note=note)
@@ -114,9 +114,11 @@ def measure_poison(report: Report, runs: Runs) -> None:
     report.at_most("poisoner.merged", count_updates(run, [poisoner]), "updates", target=0, note="in the final model")
     report.record("loss.recovered", run.loss_nats, NATS, note="at the end of the run")
     report.record("loss.clean", runs.clean.loss_nats, NATS, note=runs.description)
-    tokens, clean_tokens = (sum(entry["num_tokens"] for entry in r.read_merged_updates()) for r in (run, runs.clean))
-    note = f"surviving tokens, against the clean run's {clean_tokens:,}"
-    report.at_most("token_difference", abs(tokens - clean_tokens), "tokens", target=0, note=note)
+    budget = run.command("admin budget")
+    note = f"of the budget of {budget['budget_tokens']:,}, which the rollback has returned"
+    report.at_most(
+        "missing_tokens", max(0, budget["budget_tokens"] - budget["num_tokens"]), "tokens", target=0, note=note
+    )
     report.at_most("gap", run.loss_nats - runs.clean.loss_nats, NATS, target=0.05, note="recovered minus clean")
     report_self_check(report, [*runs.clean.honest, *run.honest], "both runs, including rounds on the poisoned model")
 
@@ -129,12 +131,12 @@ def measure_guests(report: Report, runs: Runs) -> None:
     attacked = runs.complete("attacked", is_public=True, attacker="ascent")
     note = f"a fourth guest sends gradient-ascent updates, scaled by {', '.join(f'{x:.2g}' for x in ASCENT_SCALES)}"
     report.record("loss.attacked", attacked.loss_nats, NATS, note=note)
-    note = "with the attacker minus without; the honest guests train as many tokens in both"
+    note = "with the attacker minus without; both runs have the same budget"
     report.at_most("gap", attacked.loss_nats - public.loss_nats, NATS, target=0.02, note=note)
     num_accepted = count_updates(attacked, attacked.volunteers[NUM_HONEST:])
-    report.record("attacker.accepted", num_accepted, "updates", note=f"of {attacked.num_rounds}")
+    report.record("attacker.accepted", num_accepted, "updates", note=f"of {attacked.volunteers[-1].round}")
     for name, run in (("guests", public), ("attacked", attacked)):
-        total = NUM_HONEST * run.num_rounds
+        total = sum(node.round for node in run.honest)
         report.record(f"refused.{name}", total - count_updates(run, run.honest), "updates", note=f"of {total} honest")
     report_self_check(report, [*public.honest, *attacked.honest], "both public runs")
 
@@ -153,7 +155,7 @@ def report_validation_cost(report: Report, public: LocalRun, private: LocalRun) 
 def measure_learning_rate(report: Report, runs: Runs) -> None:
     run = runs.complete("learning_rate", careless="wrong_lr")
     careless = run.volunteers[NUM_HONEST:]
-    note = f"of {run.num_rounds} at {LR_FACTOR} times the learning rate; {runs.description}"
+    note = f"of {careless[0].round} at {LR_FACTOR} times the learning rate; {runs.description}"
     report.at_most("careless.merged", count_updates(run, careless), "updates", target=0, note=note)
     note = "change of the weights in a round / the self-check's limit, smallest"
     report.record("careless.scale_ratio", min(collect(careless, "scale_ratio")), "ratio", note=note)

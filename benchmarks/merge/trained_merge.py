@@ -42,11 +42,12 @@ EVAL_SEQUENCES = 100
 EVAL_SEQ_LEN = 256
 RATE_SEQUENCES = 16
 NUM_STEPS = 480
+ONE_ROUND = {"train.budget_tokens": 1, "train.warmup_steps": 12}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """When the parents fork, and how they train from there to the end of a cosine schedule."""
+    """When the parents fork, and how they train from there to the end of the learning rate's schedule."""
 
     name: str
     fork_step: int
@@ -85,9 +86,8 @@ class Workspace:
 
 def train_checkpoints(workspace: Workspace) -> dict[int, Path]:
     """Train one model, and save it at each step at which a scenario forks."""
-    preset = load_preset("nano", {"train.num_rounds": 1, "train.inner_steps": NUM_STEPS})._replace(
-        model=workspace.config
-    )
+    schedule = {**ONE_ROUND, "train.inner_steps": NUM_STEPS}
+    preset = load_preset("nano", schedule)._replace(model=workspace.config)
     text = workspace.corpus.get_shard(0, 3)
     tokenized = TokenizedText(text, preset.model.tokenizer)
     sample = sample_batch(tokenized, seed=0, step=1_000_000, batch_size=16, seq_len=preset.train.seq_len)
@@ -103,7 +103,7 @@ def train_checkpoints(workspace: Workspace) -> dict[int, Path]:
 def train_parents(workspace: Workspace, fork: Path, scenario: Scenario) -> list[Path]:
     """Train both parents, each on its own third of the files, and return their paths."""
     schedule = {
-        "train.num_rounds": 1,
+        **ONE_ROUND,
         "train.inner_steps": round(scenario.num_steps / (1 - scenario.progress)),
         "train.learning_rate": scenario.lr_factor * load_preset("nano").train.learning_rate,
     }

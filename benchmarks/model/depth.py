@@ -43,8 +43,9 @@ NARROW = {
     "model.block_rate": 0.3,
     "model.gate": False,
     "model.copy_length": 0,
-    "train.num_rounds": 1,
+    "train.budget_tokens": 1,  # This makes one round.
     "train.inner_steps": 200,
+    "train.warmup_steps": 10,
     "train.batch_size": 16,
     "train.seq_len": 128,
     # These rates were chosen on 4 and 48 blocks. They are close to the best for the frozen model, too.
@@ -57,8 +58,9 @@ NARROW = {
 NARROW_HELD_OUT_BYTES = 32_768
 
 PRESET_SCHEDULE = {
-    "train.num_rounds": 1,
+    "train.budget_tokens": 1,  # This makes one round.
     "train.inner_steps": 20,
+    "train.warmup_steps": 1,
     "train.batch_size": 2,
     "train.seq_len": 128,
     "train.tbptt_sequences": 1,

@@ -24,7 +24,8 @@ from spikemesh.utils.system import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
 SEEDS = (0, 1)
-SCHEDULE = {"train.num_rounds": 1, "train.inner_steps": 300}
+SCHEDULE = {"train.budget_tokens": 1, "train.inner_steps": 300, "train.warmup_steps": 15}
+"""One round, which spends any smaller budget."""
 HELD_OUT_BYTES = 100_000
 NUM_SPIKE_SEQUENCES = 32
 UNITS = {

@@ -61,7 +61,13 @@ from spikemesh.utils.files.capacity import check_space
 PARTS = "device", "1b", "init", "run", "model", "planner"
 NUM_ROUNDS = 3
 INNER_STEPS = 4
-TRAIN = {"train.batch_size": 1, "train.seq_len": 256, "train.inner_steps": INNER_STEPS, "train.num_rounds": NUM_ROUNDS}
+TRAIN = {
+    "train.batch_size": 1,
+    "train.seq_len": 256,
+    "train.inner_steps": INNER_STEPS,
+    "train.budget_tokens": NUM_ROUNDS * INNER_STEPS * 256,
+    "train.warmup_steps": 1,
+}
 HELD_OUT_BYTES = 4000
 GENERATED_BYTES = 2000
 MIN_GAIN_BPB = 0.01

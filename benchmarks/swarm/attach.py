@@ -69,7 +69,7 @@ def measure_diloco(report: Report, root: Path) -> None:
 def _run_diloco(report: Report, outer_lr: float, momentum: float) -> float:
     name = f"diloco.lr{outer_lr:g}_momentum{momentum:g}"
     report.begin(name)
-    task = attached_transformer.make_task(DILOCO_STEPS)
+    task = attached_transformer.make_task(DILOCO_STEPS, DILOCO_WORKERS)
 
     def train() -> dict[str, float]:
         torch.set_num_threads(1)

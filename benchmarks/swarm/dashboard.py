@@ -130,7 +130,7 @@ def main() -> int:
     parser.add_argument("--updates", type=int, default=100_000)
     report = Report(__file__, parser=parser)
     with tempfile.TemporaryDirectory() as temp_dir:
-        folder = RunFolder(spikemesh.create(Path(temp_dir, "run"), preset="tiny", rounds=100_000).path)
+        folder = RunFolder(spikemesh.create(Path(temp_dir, "run"), preset="tiny", tokens="1B").path)
         write_updates(folder, report.arguments.members, report.arguments.updates)
         founder = NodeProcess(folder, ["--bind", "127.0.0.1:0", "--threads", "1"])
         with LocalSwarm([founder]):

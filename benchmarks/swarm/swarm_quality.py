@@ -40,7 +40,7 @@ def measure_seed(report: Report, folder: Path, seed: int) -> dict[str, Any]:
     """Time the default demo, and return its report after adding the baselines."""
     options = ["--preset", report.arguments.preset, "--seed", str(seed)]
     run, wall_s = run_demo(folder, *options)
-    note = f"from start to report, without the baselines; {run['num_rounds']} rounds"
+    note = f"from start to report, without the baselines; {run['num_updates']} updates"
     report.at_most(f"seed{seed}.wall_seconds", wall_s, "s", target=240, note=note)
     run, compare_s = run_demo(folder, *options, "--compare")
     report.record(f"seed{seed}.compare_seconds", compare_s, "s", note="both baselines")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 
 import numpy as np
 import pytest
@@ -17,7 +18,7 @@ from spikemesh.lm.train import TrainConfig
 
 pytestmark = pytest.mark.long
 
-CONFIG = TrainConfig(num_rounds=3, inner_steps=2, batch_size=1, seq_len=16)
+CONFIG = TrainConfig(inner_steps=2, batch_size=1, seq_len=16).with_num_updates(3)
 
 
 @pytest.fixture(scope="module")
@@ -42,16 +43,17 @@ def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: 
 
 @pytest.mark.parametrize(("latency", "num_merges"), [(0.0, 5), (100.0, 2)])
 def test_updates_arrive_after_the_latency(task: Task, latency: float, num_merges: int) -> None:
-    workers = replace(task, outer_config=OuterConfig()).make_workers(2)
+    config = CONFIG.with_num_updates(6)
+    workers = replace(task, train_config=config, outer_config=OuterConfig()).make_workers(2)
     volunteers = [emulation.Volunteer(worker, 1.0, time=index - 1.0) for index, worker in enumerate(workers)]
-    snapshots = [*emulation.run_swarm(volunteers, CONFIG, latency)]
+    snapshots = [*islice(emulation.run_swarm(volunteers, config, latency), 6)]
     assert [snapshot.time for snapshot in snapshots] == [1, 2, 3, 4, 5, 6]
     assert volunteers[1].activity.total() == num_merges
 
 
 def test_updates_are_late_by_the_time_of_publishing(task: Task) -> None:
     """The rounds end at times 6 and 10. Each update reaches its own worker, and the other one, two steps later."""
-    config = CONFIG.replace(num_rounds=2, inner_steps=6)
+    config = CONFIG.replace(inner_steps=6).with_num_updates(4)
     workers = replace(task, train_config=config).make_workers(2)
     delays = emulation.Delays(publishing=2, rebase=1)
     first = emulation.Volunteer(workers[0], 1.0, delays=delays)

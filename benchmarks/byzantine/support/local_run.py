@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.datasets import InMemoryDataset
+from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
@@ -71,7 +72,8 @@ class LocalRun:
         self.volunteers: list[Node] = []
         self._swarm = LocalSwarm([self.admin])
         self.cpu_s = self.wall_s = self.loss_nats = float("nan")
-        self._execute("init", "--preset", preset, "--rounds", num_rounds, *(["--public"] if is_public else []))
+        budget_tokens = NUM_HONEST * num_rounds * load_preset(preset).train.round_tokens
+        self._execute("init", "--preset", preset, "--tokens", budget_tokens, *(["--public"] if is_public else []))
 
     @property
     def honest(self) -> list[Node]:

@@ -24,7 +24,7 @@ class Recipe:
     Attributes:
         model: The model's shape, without merges. Those are learned from the corpus, as `spikemesh init` does. A
             transformer uses only `vocab_size`, `d_model`, `d_ff`, `num_layers` and `copy_length`.
-        train: The batch shape and the optimizer. Its numbers of rounds and steps are not used. A transformer attends
+        train: The batch shape and the optimizer. Its budget and its rounds are not used. A transformer attends
             within a window of `seq_len` tokens.
         cpu_s: The CPU time to train for, on one thread. The learning rate decays over this time.
     """
@@ -83,7 +83,6 @@ SPIKING = Recipe(
         lr_base_fan_in=100,
         embedding_lr_mult=8.0,
         depth_lr_exponent=1.0,
-        warmup_ratio=0.02,
         weight_decay=0.05,
     ),
     cpu_s=TRIAL_S,
@@ -99,7 +98,6 @@ TRANSFORMER = Recipe(
         learning_rate=0.003,
         lr_base_fan_in=100,
         embedding_lr_mult=20.0,
-        warmup_ratio=0.02,
         weight_decay=0.1,
     ),
     cpu_s=TRIAL_S,

@@ -43,8 +43,10 @@ def _spend_budget(recipe: Recipe, train_step: Callable[[int, float], int]) -> To
     """Call `train_step(step, learning rate)`, which returns the bytes of its batch. The schedule follows the time."""
     num_steps = 0
     num_bytes = 0
+    lr = 0.0
     start_s = time.process_time()
     while (progress := (time.process_time() - start_s) / recipe.cpu_s) < 1:
-        num_bytes += train_step(num_steps, recipe.train.lr_at(progress))
+        lr = recipe.train.compute_lr(progress, lr)
+        num_bytes += train_step(num_steps, lr)
         num_steps += 1
     return Totals(num_steps, num_bytes)

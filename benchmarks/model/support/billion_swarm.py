@@ -28,7 +28,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.units import nats_to_bits
 
-SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30}
+SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "train.warmup_steps": 30}
 """Short rounds of small batches, because one CPU core reads only about 1 MB in 45 minutes."""
 HELD_OUT_BYTES = 16_000
 KILL_AT = 0.4
@@ -53,7 +53,8 @@ def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
 
 def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProcess]:
     data = str(PROSE)
-    create_run(root / "first", preset, SWARM_TRAIN | {"train.num_rounds": num_rounds}, "--data", data)
+    budget_tokens = 2 * num_rounds * load_preset(preset, SWARM_TRAIN).train.round_tokens
+    create_run(root / "first", preset, SWARM_TRAIN | {"train.budget_tokens": budget_tokens}, "--data", data)
     first, second = (
         NodeProcess(
             RunFolder(root / name),
@@ -101,7 +102,7 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
         loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte
         report.at_most(f"loss.{kind}", loss, "bits per byte", target=bigram, note=f"{len(text):,} held-out bytes")
     nano = run.with_name("nano")
-    create_run(nano, "nano", {"train.num_rounds": count_nano_rounds(corpus, num_bytes)}, "--data", PROSE)
+    create_run(nano, "nano", {"train.budget_tokens": count_nano_tokens(corpus, num_bytes)}, "--data", PROSE)
     volunteer = NodeProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])
     with LocalSwarm([volunteer]):
         volunteer.start(str(nano))
@@ -110,9 +111,8 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     report.record("loss.nano", spikemesh.evaluate(nano, path).bits_per_byte, "bits per byte", note=note)
 
 
-def count_nano_rounds(corpus: Corpus, num_bytes: int) -> int:
-    """Return the rounds in which `nano` reads `num_bytes`. Its tokens are shorter than those of a large preset."""
-    config, train_config, _ = load_preset("nano")
+def count_nano_tokens(corpus: Corpus, num_bytes: int) -> int:
+    """Return the tokens in which `nano` reads `num_bytes`. Its tokens are shorter than those of a large preset."""
+    config = load_preset("nano").model
     text = TokenizedText(corpus.train_text, add_tokenizer(config, corpus.train_text).tokenizer)
-    round_tokens = train_config.inner_steps * train_config.batch_size * train_config.seq_len
-    return max(1, round(num_bytes / (round_tokens * text.bytes_per_token)))
+    return round(num_bytes / text.bytes_per_token)

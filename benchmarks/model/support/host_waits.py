@@ -122,8 +122,6 @@ async def _measure(preset: Preset, theta: Vector, folder: Path, *, step_s: float
         worker = Worker(
             node=node,
             loop=partial(run_loop, trainer, thread),
-            num_rounds=NUM_ROUNDS + 1,
-            inner_steps=preset.train.inner_steps,
             folder=folder,
         )
         try:

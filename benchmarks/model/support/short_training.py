@@ -50,5 +50,5 @@ def train(model: SpikingLM, text: TokenizedText, config: TrainConfig, *, seed: i
     """Run the whole schedule of `config`. The batches depend only on `seed`, and frozen parameters do not change."""
     optimizer = AdamW(model, config)
     runner = TBPTTRunner(stream_batches(text.text, text.tokenizer, config, seed=seed), config)
-    for step in range(config.num_steps):
-        runner.train_step(model, optimizer, step, config.lr_at((step + 1) / config.num_steps))
+    for step, lr in enumerate(config.iter_lrs(config.num_steps)):
+        runner.train_step(model, optimizer, step, lr)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 
 import spikemesh
 from benchmarks.common.datasets import InMemoryDataset
@@ -13,11 +14,15 @@ from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.presets import load_preset
 
 
-def make_task(num_steps: int) -> Task:
-    """Return the task with batches of 4 x 256 bytes, and with rounds of `attach`'s default length."""
+def make_task(num_steps: int, num_workers: int = 1) -> Task:
+    """Return the task with batches of 4 x 256 bytes, and with rounds of `attach`'s default length.
+
+    Its budget has `num_steps` for each of `num_workers`.
+    """
     sync_every = AttachConfig().sync_every
-    overrides = {"train.inner_steps": sync_every, "train.num_rounds": -(-num_steps // sync_every)}
-    _, train_config, outer_config = load_preset("nano", overrides | {"train.batch_size": 4, "train.seq_len": 256})
+    overrides = {"train.inner_steps": sync_every, "train.batch_size": 4, "train.seq_len": 256}
+    _, train_config, outer_config = load_preset("nano", overrides)
+    train_config = train_config.with_num_updates(num_workers * math.ceil(num_steps / sync_every))
     return Task(Transformer(Shape(), seed=0), InMemoryDataset.dictionary(), train_config, outer_config)
 
 

@@ -1,7 +1,7 @@
 """Emulate a swarm in one process on a virtual clock, and train the synchronous baselines that it is compared with.
 
-The swarm uses the real outer optimizer, codec and estimate of the number of volunteers. Updates are summed in floating
-point, which is accurate enough for comparing losses.
+The swarm uses the real outer optimizer, codec, and estimates of the progress and the number of volunteers. Updates are
+summed in floating point, which is accurate enough for comparing losses.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -12,7 +12,6 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -28,7 +27,8 @@ from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import compress
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.participation import Activity, estimate_participation, skip_to_swarm
+from spikemesh.diloco.rounds.participation import Activity, estimate_participation
+from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
@@ -210,8 +210,7 @@ class Volunteer:
     Attributes:
         step_duration: The time that one step takes.
         time: When the next step starts.
-        num_steps: The steps that it has taken or skipped.
-        last_round: The round of its latest update.
+        num_steps: The steps that it has taken.
         job_steps: The steps until the running job ends. No other job starts before that.
         is_publishing: Whether that job publishes a round.
     """
@@ -220,7 +219,6 @@ class Volunteer:
     step_duration: float
     time: float = 0.0
     num_steps: int = 0
-    last_round: int = 0
     delays: Delays = NO_DELAYS
     job_steps: int = 0
     is_publishing: bool = False
@@ -257,11 +255,9 @@ class Volunteer:
             self.worker.learner.outer.rebase(theta)
         return bool(arrived)
 
-    def keep_up(self, others: Sequence[Volunteer], inner_steps: int) -> None:
-        """Skip the rounds in which this volunteer has fallen behind the `others`."""
-        num_completed = self.num_steps // inner_steps
-        swarm_completed = median_low([other.last_round for other in others] or [0])
-        self.num_steps += inner_steps * (skip_to_swarm(num_completed, swarm_completed) - num_completed)
+    def count_foreign_updates(self, key: bytes) -> int:
+        """Return how many updates of others this volunteer has received. Its own have the signer `key`."""
+        return self.activity.total() - self.activity[key]
 
     def end_round(self, key: bytes, num_peers: int) -> RoundResult:
         participation = estimate_participation(self.round_starts, self.activity, key, num_peers)
@@ -281,36 +277,49 @@ def stagger(workers: Sequence[Worker], inner_steps: int, delays: Delays = NO_DEL
 
 
 def run_swarm(volunteers: Sequence[Volunteer], config: TrainConfig, latency: float) -> Iterator[Snapshot]:
-    """Train asynchronously until every volunteer has finished, and yield a snapshot after each update.
+    """Train asynchronously until every volunteer has seen that the budget is spent. Yield a snapshot after each update.
+
+    To extend a finished run, call this again with the same volunteers and a larger budget.
 
     Args:
         volunteers: The swarm.
-        config: Provides the number and length of the rounds.
+        config: Provides the budget and the length of the rounds.
         latency: The time that an update takes to reach the other volunteers.
     """
     theta = volunteers[0].worker.learner.outer.merged.copy()
+    for _, _, delta in volunteers[0].inbox:
+        delta.add_to(theta)
     sent_bytes = 0
+    step_tokens = config.batch_size * config.seq_len
     unfinished = {str(index).encode(): volunteer for index, volunteer in enumerate(volunteers)}
+    estimates = {key: ProgressEstimate(config.round_tokens) for key in unfinished}
+    for estimate in estimates.values():
+        estimate.num_workers = len(volunteers)
+
     while unfinished:
         key, volunteer = min(unfinished.items(), key=lambda item: item[1].time + item[1].step_duration)
         volunteer.run_jobs()
-        volunteer.keep_up([other for other in volunteers if other is not volunteer], config.inner_steps)
-        volunteer.worker.train(1, volunteer.num_steps / config.num_steps)
+        num_foreign = volunteer.count_foreign_updates(key)
+        if num_foreign + volunteer.num_steps // config.inner_steps >= config.num_updates:
+            del unfinished[key]
+            continue
+
+        known_tokens = num_foreign * config.round_tokens + volunteer.num_steps * step_tokens
+        volunteer.worker.train(1, estimates[key].update(known_tokens, config.budget_tokens))
+        estimates[key].count_step(step_tokens)
         volunteer.num_steps += 1
         volunteer.time += volunteer.step_duration
         if volunteer.num_steps % config.inner_steps:
             continue
-        update = volunteer.end_round(key, num_peers=len(unfinished) - 1)
-        volunteer.last_round = volunteer.num_steps // config.inner_steps
+
+        update = volunteer.end_round(key, num_peers=len(volunteers) - 1)
         delta = WeightedDelta.decode(update, len(theta))
         delta.add_to(theta)
         arrival_time = volunteer.time + volunteer.delays.publishing * volunteer.step_duration + latency
-        for other in unfinished.values():
+        for other in volunteers:
             other.inbox.append((volunteer.time if other is volunteer else arrival_time, key, delta))
         sent_bytes += len(update.delta)
         yield Snapshot(volunteer.time, theta, sent_bytes)
-        if volunteer.num_steps == config.num_steps:
-            del unfinished[key]
 
 
 def run_centralized(task: Task, num_volunteers: int) -> Floats:
@@ -323,10 +332,12 @@ def run_centralized(task: Task, num_volunteers: int) -> Floats:
 
 def _iter_local_updates(workers: Sequence[Worker], config: TrainConfig, theta: Floats) -> Iterator[list[Floats]]:
     """For each round, train all workers from `theta` [A] and yield their changes. The caller updates `theta`."""
-    for index in range(config.num_rounds):
+    num_steps = config.num_steps // len(workers)
+    for first_step in range(0, num_steps, config.inner_steps):
         for worker in workers:
             worker.learner.outer.reset(theta)
-            worker.train(config.inner_steps, index / config.num_rounds)
+            for step in range(first_step, first_step + config.inner_steps):
+                worker.train(1, step / num_steps)
         yield [ParameterVector(worker.model)[:] - theta for worker in workers]
 
 
@@ -338,7 +349,7 @@ def run_diloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, 
         mean = np.mean(local_updates, axis=0)
         velocity = momentum * velocity + mean
         theta += outer_lr * (mean + momentum * velocity)
-    return Snapshot(config.num_steps, theta, theta.nbytes * len(workers) * config.num_rounds)
+    return Snapshot(config.num_steps // len(workers), theta, theta.nbytes * config.num_updates)
 
 
 def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: float, error_decay: float) -> Snapshot:
@@ -360,4 +371,4 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
             error[delta.indices] -= sent
             theta[delta.indices] += outer_lr / len(workers) * sent
             sent_bytes += len(encode_delta(delta))
-    return Snapshot(config.num_steps, theta, sent_bytes)
+    return Snapshot(config.num_steps // len(workers), theta, sent_bytes)

@@ -74,7 +74,10 @@ def train_apart(task: Task, split: tuple[int, int], shared_rounds: int, rounds_a
 
 
 def _train_group(task: Task, group: dict[int, Volunteer], last_round: int) -> list[Published]:
-    """Train workers that receive only each other's updates, until each has completed `last_round`."""
+    """Train workers that receive only each other's updates, until each has completed `last_round`.
+
+    The recording is cut at several lengths, so each worker's learning rate follows that of a run in which it is alone.
+    """
     config = task.train_config
     updates = []
     while unfinished := [node for node in group if group[node].num_steps < last_round * config.inner_steps]:

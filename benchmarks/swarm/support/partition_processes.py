@@ -16,6 +16,7 @@ from typing import NamedTuple
 from benchmarks.model.support.processes import COMMAND, LOCAL, count_rounds, create_run, wait_until
 from benchmarks.swarm.support.emulation import Floats
 from benchmarks.swarm.support.scaling_runs import start_together
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt.records import FULL_SHARE
@@ -63,7 +64,7 @@ def share_bucket(shared_rounds: int, rounds_apart: int) -> Outcome:
         ticket = subprocess.check_output([*COMMAND, "ticket", str(founder.folder.path)], text=True).strip()
         with LocalSwarm([friend]):
             friend.start(ticket)
-            _wait_for_round([friend], shared_rounds)
+            _wait_for_round([friend], shared_rounds - shared_rounds // 2)
         _visit_bucket(founder, len(read_records(friend.folder.path)))
 
         # With a file in its place, the bucket is unavailable instead of empty.
@@ -86,7 +87,8 @@ def share_bucket(shared_rounds: int, rounds_apart: int) -> Outcome:
 
 def _create_nodes(root: Path, count: int, *options: str) -> list[NodeProcess]:
     folders = [RunFolder(root / f"node{index}") for index in range(count)]
-    create_run(folders[0].path, "nano", {}, *options)
+    budget_tokens = count * load_preset("nano").train.budget_tokens
+    create_run(folders[0].path, "nano", {"train.budget_tokens": budget_tokens}, *options)
     return [
         NodeProcess(folder, [*LOCAL, *options, "--train", "--seed", str(index)]) for index, folder in enumerate(folders)
     ]

@@ -59,6 +59,7 @@ class Run:
     Attributes:
         method: "swarm" emulates our outer optimizer, and "processes" runs it in real nodes. "no_floor" leaves out the
             floor of Adam's moments. The keys of `DELAYS` emulate it with jobs in the background.
+        rounds: The budget, in rounds per volunteer.
         outer_lr: The outer learning rate of DiLoCo and SparseLoCo.
         outer_momentum: The Nesterov momentum of DiLoCo.
         seed: The seed of the batches.
@@ -85,7 +86,8 @@ class Run:
 
     @property
     def overrides(self) -> dict[str, float]:
-        return {"train.num_rounds": self.rounds, "outer.topk_fraction": float(self.topk)}
+        budget_tokens = self.volunteers * self.rounds * load_preset(PRESET).train.round_tokens
+        return {"train.budget_tokens": budget_tokens, "outer.topk_fraction": float(self.topk)}
 
     def describe(self) -> dict[str, Any]:
         """Return everything that the result depends on, for use as a cache key."""

@@ -30,7 +30,7 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.system import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
-OVERRIDES = {"train.num_rounds": 24}
+OVERRIDES = {"train.budget_tokens": 3 * 24 * load_preset("nano").train.round_tokens}
 PRESET = load_preset("nano", OVERRIDES)
 TRAIN_BYTES = 4_000_000
 HELD_OUT_BYTES = 49_152
