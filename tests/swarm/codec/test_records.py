@@ -238,6 +238,5 @@ def test_decode_rejects_genesis_of_unknown_format(version: int) -> None:
 
 
 def test_encode_rejects_oversized_genesis() -> None:
-    tensors = tuple(TensorSpec(f"{n:064}", (1,), 1, False) for n in range(20_000))
     with pytest.raises(ValueError, match="bytes"):
-        encode_genesis(replace(GENESIS, tensors=tensors, local_tensors=()))
+        encode_genesis(replace(GENESIS, dataset=bytes(4 << 20)))

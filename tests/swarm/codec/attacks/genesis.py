@@ -25,7 +25,7 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     valid = encode_genesis(GENESIS)
     yield "duplicate setting", valid.replace(b"\xa5train\x81", b"\xa5train\x82\xa2lr\x01")
     yield "trailing byte", valid + b"\0"
-    yield "huge", msgspec.msgpack.encode({**VALID, "name": "x" * (1 << 20)})
+    yield "huge", msgspec.msgpack.encode({**VALID, "dataset": bytes(4 << 20)})
     yield "float of 32 bits", valid.replace(b"\xa4leak\xcb\x3f\xe0" + bytes(6), b"\xa4leak\xca\x3f\x00\x00\x00")
     yield "huge array of tensors", valid.replace(b"\xa7tensors\x92", b"\xa7tensors\xdd\xff\xff\xff\xff")
 

@@ -88,7 +88,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
     yield "get_blob", {"hash": HASH, "offset": 0.0, "length": 1}
     yield "blob", {"data": bytes(4 * MIB + 1), "total_bytes": 8 * MIB}
     yield "blob", {"data": bytes(2), "total_bytes": 1}
-    yield "genesis", {"data": bytes(MIB + 1)}
+    yield "genesis", {"data": bytes(4 * MIB + 1)}
     yield "part_hashes", {"total_bytes": 1, "hashes": [HASH] * 65_537}
     for proof in ([HASH, bytes(63)], [HASH, bytes(MIB)], [bytes(MIB), bytes(64)], [HASH], [HASH, bytes(64), 0]):
         yield "hello", {"proof": proof, "run_id": HASH, "address": PEER}
