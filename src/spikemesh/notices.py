@@ -24,7 +24,7 @@ from spikemesh.errors import join_sentences
 
 Level = Literal["debug", "info", "warning", "error"]
 
-SUBJECT_FIELDS = ("peer", "url", "path", "key", "update", "action")
+SUBJECT_FIELDS = ("peer", "url", "path", "key", "update", "action", "scored_tokens")
 """The fields that say what a notice is about. Two notices with the same code and subject report the same thing."""
 
 
@@ -70,6 +70,7 @@ class Code(StrEnum):
     MODEL_REPLACED = auto()
     BRANCHES_AVERAGED = auto()
     BRANCH_DISCARDED = auto()
+    MODEL_SCORED = auto()
 
     # Events of the admin, sealers and guests
     DECISIONS_NOT_APPLIED = auto()
@@ -79,6 +80,7 @@ class Code(StrEnum):
     SEALER_ROLE_GAINED = auto()
     SEALER_ROLE_LOST = auto()
     SEAL_FAILED = auto()
+    SCORING_FAILED = auto()
     GUEST_UPDATE_JUDGED = auto()
     GUEST_VALIDATION_FAILED = auto()
 

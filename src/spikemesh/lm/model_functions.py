@@ -13,6 +13,7 @@ from spikemesh.diloco.model_functions import make_weight_rule
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.inference.shading import shade_events, spread_indices
 from spikemesh.lm.loading import ARCHITECTURE, load_model_file, read_model_config
+from spikemesh.lm.validation import make_scorer
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
 from spikemesh.swarm.crdt import Genesis
@@ -56,6 +57,7 @@ SPIKING_MODEL = ModelFunctions(
     loss_unit=BITS_PER_BYTE,
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
+    make_scorer=make_scorer,
     make_weight_rule=make_weight_rule,
     sample=sample_model,
     load=load_model_file,

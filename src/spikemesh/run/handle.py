@@ -28,8 +28,9 @@ from spikemesh.run.admin.history import (
 from spikemesh.run.admin.outcome import Outcome
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics, ValidationPoint, describe_curve
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
@@ -124,6 +125,13 @@ class Run:
             The statistics, which are at most half a second old while the node runs, or None if it has never run.
         """
         return self._folder.read_statistics()
+
+    def validation_curve(self) -> list[ValidationPoint]:
+        """Return the merged model's losses on the run's validation set, as sealers have signed them, oldest first.
+
+        The last point follows a little after the end of training, if a sealer is running. An attached model has none.
+        """
+        return list(describe_curve(read_records(self.path).curve))
 
     def restore_points(self) -> list[RestorePoint]:
         """Return the older merged models that this node has kept, oldest first.

@@ -196,6 +196,7 @@ async def run_node(
             cleanup=plan.cleanup,
             accept_run=accept_run,
             evaluator=None if training is None else training.evaluator,
+            is_scoring=True,
         ) as session:
             if plan.training is not None and training is None:
                 session.node.is_training = False

@@ -11,8 +11,10 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.roles.scorer import Score
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
 Evaluator = Callable[[npt.NDArray[np.float32]], float]
@@ -33,6 +35,7 @@ class ModelFunctions:
         loss_unit: How to show the model's loss.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which a node with these options judges updates.
+        make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
         sample: Generates text for the dashboard from the weights, their digest and their number of updates.
         load: Returns the merged weights in a node's folder as a torch module.
     """
@@ -42,6 +45,7 @@ class ModelFunctions:
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
+    make_scorer: Callable[[Genesis, RunFolder], Score] | None = None
     sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample] | None = None
     load: Callable[[Path], Any] | None = None
 

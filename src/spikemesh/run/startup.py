@@ -97,6 +97,7 @@ async def open_node(
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Genesis], None] = lambda _: None,
     evaluator: Evaluator | None = None,
+    is_scoring: bool = False,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -111,6 +112,7 @@ async def open_node(
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
         evaluator: Judges the updates of guests if `model` cannot. Without either, the guests have to wait.
+        is_scoring: Whether a sealer measures the validation curve. A node that runs for one command does not.
     """
 
     def accept(genesis: Genesis) -> None:
@@ -147,6 +149,7 @@ async def open_node(
             validation = await asyncio.to_thread(
                 _make_validation, model, genesis, config, evaluator, theta0 if is_sealer else None
             )
+            make_scorer = model.make_scorer if is_scoring else None
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -156,6 +159,7 @@ async def open_node(
                 invite=folder.read_invite(),
                 admin_key=admin_key,
                 validation=validation,
+                score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
                 is_training=config.train,
                 events=events,

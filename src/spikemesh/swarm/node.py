@@ -9,7 +9,8 @@ these parts:
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged files.
 - `Service` answers requests from peers.
-- On a sealer, `Sealer` signs manifests, and `GuestValidator` tests the updates of *guests*, who have no invite.
+- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `GuestValidator` tests the
+  updates of *guests*, who have no invite.
 - With the admin key, `Admin` signs decisions.
 
 Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
@@ -36,6 +37,7 @@ from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
 from spikemesh.swarm.roles.guest_validator import GuestValidator, Validation
 from spikemesh.swarm.roles.late_reset import reseal_on_reset
+from spikemesh.swarm.roles.scorer import Score, Scorer
 from spikemesh.swarm.roles.sealer import Sealer
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
@@ -84,6 +86,7 @@ class Node:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
         validation: Lets a sealer validate guests in a public run.
+        score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
         offload: Runs blocking work outside the event loop.
@@ -100,6 +103,7 @@ class Node:
         invite: Identity | None = None,
         admin_key: Identity | None = None,
         validation: Validation | None = None,
+        score: Score | None = None,
         name: str = "",
         is_training: bool = True,
         events: EventBus | None = None,
@@ -140,6 +144,7 @@ class Node:
         )
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
+        self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         if validation is not None and ledger.genesis.is_public:
@@ -193,7 +198,7 @@ class Node:
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for part in (*self.backends, self.catch_up, self.repair, self.sealer, self.context.validator):
+            for part in (*self.backends, self.catch_up, self.repair, self.sealer, self.scorer, self.context.validator):
                 if part is not None:
                     group.create_task(part.run())
 

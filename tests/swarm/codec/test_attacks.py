@@ -174,6 +174,7 @@ def test_attacks_start_from_valid_values() -> None:
     """Otherwise an attack could be rejected for a reason other than its one change."""
     assert is_accepted(reencode_record, records.sign(encode([*records.VALID.values()])))
     assert is_accepted(reencode_manifest, manifests.sign(msgspec.msgpack.encode(manifests.VALID)))
+    assert is_accepted(reencode_manifest, manifests.sign_with_curve(manifests.make_point(1), manifests.make_point(2)))
     assert is_accepted(reencode_decision, decisions.sign(msgspec.msgpack.encode(decisions.VALID)))
     assert is_accepted(reencode_roster, STORED_ROSTER)
     assert is_accepted(reencode_genesis, msgspec.msgpack.encode(genesis.VALID))

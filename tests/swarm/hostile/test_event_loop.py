@@ -26,7 +26,7 @@ READ_BLOB = "tests.support.sim.disk.MemoryBlobs.read_range"
 
 
 def make_sync(**fields: Any) -> SyncMessage:
-    return replace(EMPTY_MESSAGE, rank=Rank(ResetRef(0, 1, bytes(32)), 1, bytes(32)), **fields)
+    return replace(EMPTY_MESSAGE, rank=Rank(ResetRef(0, 1, bytes(32)), 1, 0, bytes(32)), **fields)
 
 
 EXPENSIVE_CALLS = {

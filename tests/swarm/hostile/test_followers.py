@@ -135,7 +135,7 @@ def test_slow_followers_that_claim_a_newer_manifest_do_not_delay_the_admin(has_m
     """Case N6. A command on a stopped node waits for the node to start."""
 
     def claim_newer(_request: Message, reply: Message) -> Message:
-        newer = Rank(ResetRef(0, 10**6, bytes(32)), 1, bytes(32))
+        newer = Rank(ResetRef(0, 10**6, bytes(32)), 1, 0, bytes(32))
         return replace(reply, rank=newer) if isinstance(reply, SyncMessage) else reply
 
     async def scenario(cluster: Cluster) -> None:

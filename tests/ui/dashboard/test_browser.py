@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
-from spikemesh.run.monitor.statistics import write_statistics
+from spikemesh.run.monitor.statistics import ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
@@ -92,6 +92,24 @@ def test_report_survives_missing_and_damaged_files(
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text() == "This node has not started yet."
     assert get_fact(page, "Label").inner_text() == "<b>text</b>"
+
+
+def test_page_and_report_show_the_validation_curve(page: Page, finished_run: Path, tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
+    stats = spikemesh.open(folder).statistics()
+    curve = tuple(ValidationPoint(num_tokens=n, bits_per_byte=9 / n, digest="", signer="") for n in (1, 2, 4))
+    write_statistics(folder, replace(stats, validation_curve=()))
+    with serve_dashboard(folder) as url:
+        page.goto(url)
+        expect(page.locator("#summary")).not_to_be_empty()
+        expect(page.locator("#validation")).to_be_hidden()
+        write_statistics(folder, replace(stats, validation_curve=curve))
+        expect(page.locator("#validation canvas")).to_be_visible()
+    write_report(folder, tmp_path / "run.html", with_sample=False)
+    page.goto((tmp_path / "run.html").as_uri())
+    expect(get_fact(page, "Validation loss")).to_contain_text("2.250")
+    assert count_points(page, "validation") == [3]
+    check_accessibility(page)
 
 
 def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page, tmp_path: Path) -> None:

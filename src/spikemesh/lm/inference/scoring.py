@@ -13,8 +13,13 @@ from spikemesh.lm.inference.runtime import Runtime
 from spikemesh.lm.tokenizer.bpe import END_OF_TEXT, LazyBytes
 from spikemesh.utils.progress import SILENT, Progress
 
-BLOCK_BYTES = 512
-"""The text to score at once. Python can handle Ctrl-C and report progress only between calls of C."""
+MIN_BLOCK_BYTES = 16
+MAX_BLOCK_BYTES = 512
+MAX_BLOCK_COST = 1 << 32
+"""Limits the bytes that are scored at once, times the model's trainable parameters.
+
+Python can handle Ctrl-C, stop a node and report progress only between calls of C.
+"""
 
 
 @dataclass
@@ -33,11 +38,13 @@ def score_documents(runtime: Runtime, documents: Iterable[LazyBytes], progress: 
     score = Score()
     session = runtime.new_session()
     tokenizer = runtime.config.tokenizer
+    block_bytes = MAX_BLOCK_COST // runtime.config.layout.num_parameters
+    block_bytes = max(MIN_BLOCK_BYTES, min(MAX_BLOCK_BYTES, block_bytes))
     for document in documents:
         last_byte = b"\n"
         session.reset()
         session.step(END_OF_TEXT)
-        for tokens in tokenizer.iter_encode(document, BLOCK_BYTES):
+        for tokens in tokenizer.iter_encode(document, block_bytes):
             block = tokenizer.decode(tokens.tolist())
             score.total_nats += session.score(tokens)
             score.num_bytes += len(block)

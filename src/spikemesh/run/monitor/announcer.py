@@ -18,6 +18,7 @@ from spikemesh.utils.units import (
     format_count,
     format_duration,
     format_token_progress,
+    format_tokens,
     quote_path,
 )
 
@@ -55,6 +56,7 @@ class Announcer:
         self._num_removed: int | None = None
         self._num_averaged = 0 if last is None else last.num_averaged
         self._num_discarded = 0 if last is None else last.num_discarded
+        self._latest_points = () if last is None else last.validation_curve[-1:]
         self._next_branch_poll = 0
         self._num_polls = 0
 
@@ -62,6 +64,7 @@ class Announcer:
         """Yield an event for each change since the previous call."""
         yield from self._poll_removals(stats)
         yield from self._poll_branches(stats)
+        yield from self._poll_curve(stats)
         yield from self._poll_role(stats)
         yield from self._poll_conditions(stats)
         self._num_polls += 1
@@ -116,6 +119,21 @@ class Announcer:
             "restore point, it has your side's model. The admin can roll back to it, which discards the other side.",
             num_discarded=stats.num_discarded,
         )
+
+    def _poll_curve(self, stats: NodeStatistics) -> Iterator[Notice]:
+        """Report the curve's newest point, but not the earlier ones that arrive with it."""
+        latest_points = stats.validation_curve[-1:]
+        if latest_points and latest_points != self._latest_points:
+            point = latest_points[0]
+            text = f"validation loss {point.bits_per_byte:.3f} bpb after {format_tokens(point.num_tokens)} tokens"
+            yield Notice.info(
+                Code.MODEL_SCORED,
+                text,
+                scored_tokens=point.num_tokens,
+                bits_per_byte=point.bits_per_byte,
+                signer=point.signer,
+            )
+        self._latest_points = latest_points
 
     def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
         if self._role == "sealer" and stats.role != "sealer":

@@ -19,6 +19,7 @@ from spikemesh.run.monitor.statistics import (
     NodeStatistics,
     PeerStatistics,
     WorkerShare,
+    describe_curve,
 )
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -70,6 +71,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_tokens=records.num_tokens,
         budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
+        validation_curve=describe_curve(records.curve),
         num_waiting=len(records.waiting),
         num_discarded=sum(tally.num_discarded for tally in tallies) + shares.count(0),
         num_own_discarded=(0 if own_tally is None else own_tally.num_discarded) + own_shares.count(0),

@@ -60,7 +60,8 @@ class SealingMonitor:
         """
         node = self._node
         manifest = new.manifest.body
-        is_unchecked = new.manifest is not old.manifest and node.ledger.sum_check.num_unchecked == manifest.num_updates
+        has_new_sum = manifest.chunks != old.manifest.body.chunks  # A manifest may only add to the validation curve.
+        is_unchecked = has_new_sum and node.ledger.sum_check.num_unchecked == manifest.num_updates
         if manifest.rollback_id != old.manifest.body.rollback_id:  # The admin has acted.
             self._unchecked_signer = b""
         is_watching = node.context.has_started.is_set() and (node.context.is_sealer or node.admin is not None)

@@ -15,11 +15,12 @@ from typing import Literal
 import msgspec
 
 from spikemesh.notices import Notice
+from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, nats_to_bits
 
 STATUS_NAME = "status.json"
 MAX_LOSSES = 64
@@ -69,6 +70,35 @@ def downsample_losses(losses: tuple[LossPoint, ...]) -> tuple[LossPoint, ...]:
         closest = min(range(1, len(points) - 1), key=lambda i: positions[i + 1] - positions[i - 1])
         del points[closest], positions[closest]
     return tuple(points)
+
+
+class ValidationPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """A point of the run's validation curve.
+
+    Attributes:
+        num_tokens: The number of tokens that the merged model had been trained on.
+        bits_per_byte: That model's loss on the run's validation set.
+        digest: That model's digest. `spikemesh.evaluate` recomputes the loss from a folder that has the same digest.
+        signer: The key of the sealer that has measured and signed the loss.
+    """
+
+    num_tokens: int
+    bits_per_byte: float
+    digest: str
+    signer: str
+
+
+def describe_curve(curve: Curve) -> tuple[ValidationPoint, ...]:
+    """Convert the points of a manifest to the form that users see."""
+    return tuple(
+        ValidationPoint(
+            num_tokens=point.num_tokens,
+            bits_per_byte=nats_to_bits(point.loss_nats),
+            digest=point.digest.hex(),
+            signer=point.signer.hex(),
+        )
+        for point in curve
+    )
 
 
 class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -228,6 +258,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The run's progress: the number of tokens in the updates that count, as their workers report it."""
     budget_tokens: int | None = None
     """The number of tokens at which training ends. None if the workers' own loops decide when to stop."""
+    validation_curve: tuple[ValidationPoint, ...] = ()
+    """The losses that sealers have signed, oldest first. All nodes with the same manifest have the same curve."""
     num_averaged: int = 0
     """The number of updates that count in part, because their branch of a partition is averaged with another."""
     num_waiting: int = 0

@@ -23,6 +23,7 @@ from spikemesh.errors import InvalidData, ModerationError
 from spikemesh.swarm.codec.buffers import max_buffer_bytes
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, parse_canonical
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
+from spikemesh.swarm.codec.curve import check_curve, is_point_signed
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
 from spikemesh.swarm.codec.records import check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
@@ -68,6 +69,9 @@ def decode_manifest(wire: bytes, genesis: Genesis, *, run_id: bytes) -> SignedMa
     signer = signed.body.signer
     if not is_valid_signature(wire[:SIGNATURE_BYTES], DOMAIN + wire[SIGNATURE_BYTES:], signer=signer):
         raise InvalidData(f"the manifest has no valid signature from its signer {signer.hex()[:10]}")
+    for point in signed.body.curve:
+        if not is_point_signed(point, run_id):
+            raise InvalidData(f"a point of the validation curve has no valid signature from {point.signer.hex()[:10]}")
     return signed
 
 
@@ -112,6 +116,7 @@ def _find_problems(body: ManifestBody, genesis: Genesis) -> Iterator[str]:
         yield from check_range("size of a chunk", chunk.num_bytes, 0, MAX_CHUNK_BYTES)
     if body.buffers is not None:
         yield from check_range("size of the buffers", body.buffers.num_bytes, 1, max_buffer_bytes(genesis.buffers))
+    yield from check_curve(body.curve)
     previous_stop = 0
     for removal in body.removals:
         if not previous_stop <= removal.start < removal.stop <= body.num_updates:

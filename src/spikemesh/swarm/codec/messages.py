@@ -172,7 +172,7 @@ class _BoundedSyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync")
     """A `SyncMessage` with size limits, so that the decoder rejects long arrays before reading their items."""
 
     roster_digest: Hash
-    rank: tuple[tuple[Counter, Counter, Hash], Counter, Hash]  # The fields of `Rank`, starting with its `ResetRef`.
+    rank: tuple[tuple[Counter, Counter, Hash], Counter, Counter, Hash]  # The fields of `Rank`, first its `ResetRef`.
     set_digest: Hash
     accumulator_digest: Hash
     is_full: bool = False
@@ -224,8 +224,8 @@ def decode_message(data: bytes) -> Message:
     match message:
         case _BoundedSyncMessage():
             fields = msgspec.structs.asdict(message)
-            reset, num_updates, manifest_id = message.rank
-            fields["rank"] = Rank(ResetRef(*reset), num_updates, manifest_id)
+            reset, num_updates, scored_tokens, manifest_id = message.rank
+            fields["rank"] = Rank(ResetRef(*reset), num_updates, scored_tokens, manifest_id)
             return SyncMessage(**fields)
         case Hello():
             check_peer(message.address)

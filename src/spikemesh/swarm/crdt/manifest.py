@@ -19,6 +19,7 @@ from itertools import groupby, pairwise
 import msgspec
 from blake3 import blake3
 
+from spikemesh.swarm.crdt.curve import Curve, get_scored_tokens
 from spikemesh.swarm.crdt.history import BlobRef, History
 from spikemesh.swarm.crdt.records import FULL_SHARE, Genesis, Record
 from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, update_tallies
@@ -72,6 +73,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             zeros has no bytes.
         buffers: The averaged untrained tensors, such as BatchNorm statistics, without the tail's updates. None if they
             all have their initial values.
+        curve: The validation curve. Read it through `RecordSet.curve`, which leaves out the points that do not count.
     """
 
     run_id: bytes
@@ -84,6 +86,7 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     pages: tuple[BlobRef, ...]
     chunks: tuple[BlobRef, ...]
     buffers: BlobRef | None = None
+    curve: Curve = ()
 
     @property
     def pages_and_buffers(self) -> tuple[BlobRef, ...]:
@@ -125,14 +128,19 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Rank(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
-    """Orders all manifests of a run. The reset comes first, so that no history is long enough to undo a decision."""
+    """Orders all manifests of a run. The reset comes first, so that no history is long enough to undo a decision.
+
+    `scored_tokens` are the tokens of the validation curve's last point. They let a sealer publish the last point of a
+    run, although no update is left to seal with it.
+    """
 
     reset: ResetRef
     num_updates: int
+    scored_tokens: int
     id: bytes
 
 
-LOWEST_RANK = Rank(ResetRef(0, 0, bytes(32)), 0, bytes(32))
+LOWEST_RANK = Rank(ResetRef(0, 0, bytes(32)), 0, 0, bytes(32))
 
 
 @dataclass(frozen=True)
@@ -145,7 +153,7 @@ class SignedManifest:
 
     @cached_property
     def rank(self) -> Rank:
-        return Rank(self.body.reset, self.body.num_updates, self.id)
+        return Rank(self.body.reset, self.body.num_updates, get_scored_tokens(self.body.curve), self.id)
 
     @cached_property
     def blobs(self) -> Mapping[bytes, int]:

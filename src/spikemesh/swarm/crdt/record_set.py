@@ -24,6 +24,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
+from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
@@ -103,6 +104,12 @@ class RecordSet:
         return sorted(self.roster.sealers, key=lambda key: (key != self.manifest.body.signer, key))
 
     # --- Reading
+
+    @cached_property
+    def curve(self) -> Curve:
+        """The manifest's validation curve, without the points of removed sealers or of tokens that no longer count."""
+        by_sealers = (point for point in self.manifest.body.curve if point.signer in self.roster.sealers)
+        return tuple(point for point in by_sealers if point.num_tokens <= self.num_tokens)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate in log order: over the history, including removed updates, and then over `unsealed`."""

@@ -3,6 +3,7 @@
 Modules:
     admin: A node with the admin key signs decisions.
     sealer: A sealer signs manifests.
+    scorer: A sealer scores the merged model for the validation curve.
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
     guest_validator: In a public run, a sealer also tests the updates of *guests*, the workers without an invite.
 """

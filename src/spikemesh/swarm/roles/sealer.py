@@ -6,6 +6,8 @@ To *seal* is to sign a manifest that moves the tail into the history, and lists 
 Sealers do not coordinate. They take turns by waiting for different times. If two seal at once anyway, all nodes pick
 the same winner, and the updates that only the loser has sealed return to the tail. See docs/design/membership.md.
 
+A manifest also carries the validation curve. A sealer therefore seals even a short tail if it has scored a new point.
+
 After a partition, a sealer also averages the branches if one of them is sealed already. See docs/design/partitions.md.
 """
 
@@ -18,8 +20,9 @@ from msgspec.structs import replace
 from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet
-from spikemesh.swarm.crdt.sealing import seal
+from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet, ResetRef
+from spikemesh.swarm.crdt.curve import Curve, CurvePoint, extend_curve, get_scored_tokens
+from spikemesh.swarm.crdt.sealing import make_manifest, seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
@@ -60,6 +63,38 @@ class Sealer:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._ledger = context.ledger
+        # This node's points, and the history reset under which it has scored them. They stay after they are published,
+        # because the manifest that has them may still lose to that of another sealer.
+        self._own_points: Curve = ()
+        self._own_points_reset = context.ledger.manifest.body.reset
+
+    @property
+    def curve(self) -> Curve:
+        """The validation curve as this node would sign it, which includes the points that no manifest has yet."""
+        records = self._ledger.records
+        return records.curve + self._list_new_points(records)
+
+    async def add_point(self, point: CurvePoint, reset: ResetRef) -> None:
+        """Publish a signed point with the next manifest, unless the admin has signed another reset than `reset`."""
+
+        def add() -> None:
+            earlier = self._own_points if reset == self._own_points_reset else ()
+            self._own_points = extend_curve(earlier, [point])
+            self._own_points_reset = reset
+
+        await self._context.admission.change(add)  # This wakes up `run`.
+
+    def _list_new_points(self, records: RecordSet) -> Curve:
+        if records.manifest.body.reset != self._own_points_reset:
+            return ()
+        published_tokens = get_scored_tokens(records.curve)
+        return tuple(point for point in self._own_points if published_tokens < point.num_tokens <= records.num_tokens)
+
+    def _has_new_points(self) -> bool:
+        """Return whether this node has points to publish, and a manifest with them would outrank the current one."""
+        records = self._ledger.records
+        points = self._list_new_points(records)
+        return bool(points) and (bool(records.tail) or get_scored_tokens(points) > records.rank.scored_tokens)
 
     async def seal(self) -> bool:
         """Seal the tail now, and announce the manifest. Return False if this node is no sealer or has nothing to seal.
@@ -73,10 +108,11 @@ class Sealer:
         ledger = self._ledger
         refuse_if_damaged(ledger)
         records = ledger.records
-        if not self._context.is_sealer or not (records.tail or _has_void_manifest(records)):
+        if not self._context.is_sealer or not (records.tail or _has_void_manifest(records) or self._has_new_points()):
             return False
         identity = self._context.identity
         draft = seal(records, identity.id, ledger.store.blobs.has)
+        draft = _with_curve(draft, extend_curve(records.curve, self._list_new_points(records)))
         try:
             return ledger.adopt(sign_draft(ledger, draft, ledger.seal(draft), identity))
         except (BlobMissing, StoreCorrupt) as error:
@@ -95,6 +131,8 @@ class Sealer:
             # Give the sealers before this one time to seal. Stop waiting once one of them has replaced the manifest.
             sealers = self._ledger.records.sealers_in_turn
             turn = sealers.index(context.identity.id) if context.identity.id in sealers else 0
+            if self._has_new_points():  # No other sealer can publish these.
+                turn = 0
             remaining_s = turn * compute_turn_s(self._ledger)
             while remaining_s > 0 and self._ledger.manifest is manifest:
                 await context.clock.sleep(POLL_S)
@@ -111,7 +149,9 @@ class Sealer:
             await context.clock.sleep(MIN_INTERVAL_S)
 
     def _is_due(self) -> bool:
-        return self._context.is_sealer and (is_seal_due(self._ledger) or _has_void_manifest(self._ledger.records))
+        if not self._context.is_sealer:
+            return False
+        return is_seal_due(self._ledger) or _has_void_manifest(self._ledger.records) or self._has_new_points()
 
     async def _wait_for_downloads(self, manifest: Manifest) -> None:
         """Wait until little is being downloaded. That must hold twice in a row, as records arrive in batches."""
@@ -176,8 +216,24 @@ def sign_draft(
         chunks: The hashes and sizes of the stored chunks of the sum.
         restored: The buffers of the saved older model that the draft returns to. If None, they are computed.
     """
-    body = replace(draft.body, chunks=chunks, buffers=ledger.seal_buffers(draft, restored))
+    buffers = ledger.seal_buffers(draft, restored)
+    body = replace(draft.body, chunks=chunks, buffers=buffers, curve=_cut_curve(ledger, draft))
     return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
+
+
+def _with_curve(draft: Manifest, curve: Curve) -> Manifest:
+    return make_manifest(replace(draft.body, curve=curve), draft.history)
+
+
+def _cut_curve(ledger: Ledger, draft: Manifest) -> Curve:
+    """Return the draft's curve without the points beyond its tokens, which would reappear as training goes on."""
+    if not draft.body.curve:
+        return ()
+    result = RecordSet(ledger.roster, draft.with_tallies_from(ledger.manifest))
+    if draft.body.reset == ledger.manifest.body.reset:
+        return result.curve
+    # After a retraction, a point with exactly the remaining tokens is about another model, and must be scored again.
+    return tuple(point for point in result.curve if point.num_tokens < result.num_tokens)
 
 
 def refuse_if_damaged(ledger: Ledger) -> None:

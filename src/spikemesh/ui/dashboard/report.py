@@ -34,6 +34,7 @@ SHAREABLE_EVENTS = frozenset(
         Code.DISK_NEARLY_FULL,
         Code.GUEST_UPDATE_JUDGED,
         Code.LOSS_RISEN,
+        Code.MODEL_SCORED,
         Code.NEURONS_SILENT,
         Code.NODE_RETURNED,
         Code.NODE_STOPPED,

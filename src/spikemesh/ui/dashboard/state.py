@@ -1,8 +1,9 @@
 """Read a node's folder and build the state that the page displays.
 
-The server streams this state to the live page, and a report embeds it. It is a JSON object with five sections:
+The server streams this state to the live page, and a report embeds it. It is a JSON object with six sections:
 
     node: The node's health and statistics (`NodeSection`).
+    validation_curve: The pairs of tokens and validation loss that sealers have signed.
     metrics_log: Samples of the statistics over time, for the charts.
     member_list: The table of members, and the names of peers.
     model: Text that the merged model has generated.
@@ -129,7 +130,9 @@ class StateReader:
     def read(self) -> State:
         stats = self.read_statistics()
         is_running = is_locked(self.folder)
+        points = () if stats is None else stats.validation_curve
         sections: State = {
+            "validation_curve": [(point.num_tokens, point.bits_per_byte) for point in points],
             "metrics_log": self._read_cached(metrics_log.FILE_NAME, lambda _: read_metrics_log(self.folder)),
             "member_list": self._read_cached(members.FILE_NAME, _read_member_list),
             "model": self._read_cached(model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),

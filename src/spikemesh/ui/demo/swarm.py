@@ -66,6 +66,7 @@ def train_swarm(folder: Path, *, seed: int, options: Mapping[str, object]) -> No
                             workers[name].kill()
                         display.log(f"{name} {text}")
                 elif have_converged([row.statistics for row in rows]):
+                    _wait_for_last_point(workers[FOUNDER])
                     return
                 elif sum(status.state == "done" for status in statuses) == len(rows):
                     # The last updates may still be on their way.
@@ -73,6 +74,16 @@ def train_swarm(folder: Path, *, seed: int, options: Mapping[str, object]) -> No
                     if time.monotonic() > deadline_s:
                         raise SpikemeshError(_describe_disagreement(folder, rows))
                 time.sleep(POLL_S)
+
+
+def _wait_for_last_point(founder: NodeProcess) -> None:
+    """Give the founder, which is the sealer, some time to end the validation curve with the final model."""
+    deadline_s = time.monotonic() + AGREE_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        stats = _poll(founder).statistics
+        if stats is not None and any(point.digest == stats.digest for point in stats.validation_curve):
+            return
+        time.sleep(POLL_S)
 
 
 def _make_worker(folder: Path, name: str, seed: int, options: Mapping[str, object]) -> NodeProcess:

@@ -7,12 +7,13 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.swarm.codec import decisions, records
+from spikemesh.swarm.codec import curve, decisions, records
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES
+from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint
 from spikemesh.swarm.crdt.history import pack_records
-from tests.swarm.codec.examples import ADMIN, ADMIN_KEY, BODY, KEY, MANIFEST, PAGE, UPDATE
+from tests.swarm.codec.examples import ADMIN, ADMIN_KEY, AUTHOR, BODY, KEY, MANIFEST, PAGE, RUN_ID, UPDATE
 
 LOW = bytes(32)
 VALID: dict[str, Any] = msgspec.msgpack.decode(MANIFEST.wire[64:])
@@ -48,7 +49,28 @@ def sign(body: bytes) -> bytes:
     return KEY.sign(DOMAIN + body) + body
 
 
+def make_point(num_tokens: int = 1, run_id: bytes = RUN_ID, **changes: Any) -> CurvePoint:
+    fields = {"num_tokens": num_tokens, "loss_nats": 1.0, "digest": LOW, "signer": AUTHOR}
+    return curve.sign_point(CurvePoint(**fields | changes), run_id, KEY)
+
+
+def sign_with_curve(*points: CurvePoint) -> bytes:
+    return sign(msgspec.msgpack.encode({**VALID, "curve": points}))
+
+
+def _curve_attacks() -> Iterator[tuple[str, bytes]]:
+    for loss in (float("nan"), float("inf"), -1.0, 1e300):
+        yield f"a point with the loss {loss}", sign_with_curve(make_point(loss_nats=loss))
+    for tokens in ([], [0], [-1], [1 << 49], [2, 1], [1, 1], range(1, MAX_POINTS + 2)):
+        yield f"a curve with the tokens {tokens}", sign_with_curve(*map(make_point, tokens))
+    yield "a point with a short digest", sign_with_curve(make_point(digest=LOW[1:]))
+    yield "a point in the name of another key", sign_with_curve(make_point(signer=ADMIN))
+    yield "a point of another run", sign_with_curve(make_point(run_id=LOW))
+    yield "a changed point", sign_with_curve(msgspec.structs.replace(make_point(), loss_nats=0.5))
+
+
 def attacks() -> Iterator[tuple[str, bytes]]:
+    yield from _curve_attacks()
     for field, values in INVALID_VALUES.items():
         for value in values:
             yield f"{field} = {value!r:.60}", sign(msgspec.msgpack.encode({**VALID, field: value}))

@@ -13,7 +13,7 @@ HASH = bytes(32)
 PEER_ID = b"\x01" * 32
 PEER = {"id": PEER_ID, "addresses": ["127.0.0.1:4000"], "relay_url": None}
 RESET = [0, 0, HASH]
-SYNC = {"roster_digest": HASH, "rank": [RESET, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
+SYNC = {"roster_digest": HASH, "rank": [RESET, 0, 0, HASH], "set_digest": HASH, "accumulator_digest": HASH}
 MIB = 1 << 20
 
 
@@ -106,15 +106,17 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
 def _invalid_sync_fields() -> Iterator[dict[str, Any]]:
     for rank in (
         None,
-        [RESET, 0],
-        [RESET, 0, HASH, 0],
-        [RESET, -1, HASH],
-        [RESET, 1 << 49, HASH],
-        [RESET, 0, HASH[1:]],
+        [RESET, 0, HASH],
+        [RESET, 0, 0, HASH, 0],
+        [RESET, -1, 0, HASH],
+        [RESET, 0, -1, HASH],
+        [RESET, 1 << 49, 0, HASH],
+        [RESET, 0, 1 << 49, HASH],
+        [RESET, 0, 0, HASH[1:]],
     ):
         yield {"rank": rank}
     for reset in (0, [0, HASH], [-1, 0, HASH], [0, 1 << 49, HASH], [0, 0, HASH[1:]]):
-        yield {"rank": [reset, 0, HASH]}
+        yield {"rank": [reset, 0, 0, HASH]}
     yield {"roster_digest": HASH[1:]}
     for decisions in ([None], [b"x"] * 16_385):
         yield {"decisions": decisions}

@@ -32,7 +32,7 @@ _leaves_room_for = Manifest.leaves_room_for
 
 def _rank_by_length(signed: SignedManifest) -> Rank:
     reset = signed.body.reset
-    return Rank(ResetRef(signed.body.num_updates, reset.number, reset.id), 0, signed.id)
+    return Rank(ResetRef(signed.body.num_updates, reset.number, reset.id), 0, 0, signed.id)
 
 
 def _order_reset_by_number(decision: Decision) -> ResetRef:

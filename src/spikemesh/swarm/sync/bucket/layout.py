@@ -15,7 +15,7 @@ from spikemesh.swarm.crdt.records import MAX_COUNTER
 GENESIS = "genesis"
 """The run's description. Its hash is the name of the run's folder."""
 
-_RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}-[0-9]{15}-([0-9a-f]{64})")
+_RANK = re.compile(r"[0-9]{15}-[0-9]{15}-[0-9a-f]{64}-[0-9]{15}-[0-9]{15}-([0-9a-f]{64})")
 """Matches the result of `format_rank`, and captures its last part. 15 digits hold any counter up to `MAX_COUNTER`."""
 
 
@@ -51,13 +51,15 @@ def format_rank(rank: Rank) -> str:
     """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank.
 
     The parts are in the order in which ranks compare them. The first three name the manifest's *history reset*, the
-    admin's latest removal of updates or of a sealer. Then come the length of the history and the manifest's hash.
+    admin's latest removal of updates or of a sealer. Then come the length of the history, the tokens of the validation
+    curve's last point, and the manifest's hash.
     """
     parts = (
         _invert_counter(rank.reset.num_removed_sealers),
         _invert_counter(rank.reset.number),
         _invert(rank.reset.id).hex(),
         _invert_counter(rank.num_updates),
+        _invert_counter(rank.scored_tokens),
         _invert(rank.id).hex(),
     )
     return "-".join(parts)

@@ -20,7 +20,7 @@ from spikemesh.ui.cli.options import (
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_count
+from spikemesh.utils.units import ID_DIGITS, format_count
 
 MAX_LISTED = 10
 """The number of skipped files that are named. `--json` lists all of them."""
@@ -28,7 +28,10 @@ MAX_LISTED = 10
 
 def eval(
     source: Annotated[Path, MODEL_ARGUMENT],
-    data: Annotated[str, typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP}")],
+    data: Annotated[
+        str | None,
+        typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP} Default: the run's validation set."),
+    ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
     quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -42,6 +45,7 @@ def eval(
 
     \b
     Examples:
+      spikemesh eval my-run
       spikemesh eval my-run --data test.txt
       spikemesh eval model.safetensors --data test.parquet --column content --quantize int4 --json
     """
@@ -67,3 +71,5 @@ def eval(
     print(f"word perplexity  {perplexity}")
     print(f"bytes            {result.num_bytes:,} in {format_count(result.num_documents, 'document')}")
     print(f"tokens           {result.num_tokens:,} ({result.num_bytes / result.num_tokens:.2f} bytes per token)")
+    if result.digest is not None:
+        print(f"model digest     {result.digest[:ID_DIGITS]}, scored on the run's validation set")

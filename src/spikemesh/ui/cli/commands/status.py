@@ -34,6 +34,7 @@ from spikemesh.utils.units import (
     format_count,
     format_duration,
     format_token_progress,
+    format_tokens,
     nats_to_bits,
     quote_path,
 )
@@ -115,6 +116,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     for notice in find_notices(stats, is_running=is_running):
         yield notice.level, str(notice)
     yield from _build_resource_rows(stats)
+    yield from _build_validation_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
         yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
@@ -191,6 +193,19 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
         counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"
         error = f"; {bucket.error}" if bucket.error else ""
         yield "bucket", f"{bucket.url}: {counts}{error}"
+
+
+def _build_validation_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
+    if not stats.validation_curve:
+        return
+    point = stats.validation_curve[-1]
+    model = f"after {format_tokens(point.num_tokens)} tokens"
+    if point.digest == stats.digest:
+        model = "for the current model"
+    yield "validation", f"{point.bits_per_byte:.3f} bpb {model}, signed by {point.signer[:10]}"
+    sparkline = draw_sparkline([point.bits_per_byte for point in stats.validation_curve])
+    if len(stats.validation_curve) > 1 and can_print(sparkline):
+        yield "", sparkline
 
 
 def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: bool) -> Iterator[tuple[str, str]]:

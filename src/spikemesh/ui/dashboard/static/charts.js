@@ -34,11 +34,11 @@ class LineChart {
       ],
       series: [
         { label: xLabel, value: legend(formatX) },
-        ...series.map(({ label, color, width }) => ({
+        ...series.map(({ label, color, width, hasMarkers = false }) => ({
           label,
           width,
           stroke: () => cssColor(color),
-          points: { show: false },
+          points: { show: hasMarkers, fill: () => cssColor(color) },
           value: legend(formatY),
         })),
       ],

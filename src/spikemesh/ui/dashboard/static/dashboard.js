@@ -5,7 +5,13 @@ const MAX_REPLICAS = 25;
 const RETRY_MS = 1000;
 const SILENCE_MS = 10000;
 
-const state = { metrics_log: [], member_list: { members: [], peer_names: {} }, model: null, events: [] };
+const state = {
+  validation_curve: [],
+  metrics_log: [],
+  member_list: { members: [], peer_names: {} },
+  model: null,
+  events: [],
+};
 const view = { rangeS: Infinity, showsAllMembers: false };
 
 const lossChart = {
@@ -20,6 +26,13 @@ const lossChart = {
 };
 const formatRate = (rate) => (rate == null ? NO_VALUE : `${formatBytes(rate)}/s`);
 const charts = {
+  validation: new LineChart("validation", {
+    ...lossChart,
+    series: [{ label: "validation", color: "blue", width: 2, hasMarkers: true }],
+    cropsStart: false,
+    xLabel: "tokens",
+    isTime: false,
+  }),
   byTime: new LineChart("loss-by-time", { ...lossChart, xLabel: "time", isTime: true }),
   byTokens: new LineChart("loss-by-tokens", { ...lossChart, xLabel: "tokens", isTime: false }),
   traffic: new LineChart("traffic", {
@@ -117,7 +130,9 @@ function showNode() {
     numbers.budget_tokens && `of ${formatCount(numbers.budget_tokens)}`,
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
+  const [validatedTokens, validationLoss] = state.validation_curve.at(-1) ?? [];
   showFacts("totals", [
+    validatedTokens && ["Validation loss", formatLoss(validationLoss), `bpb at ${formatCount(validatedTokens)} tokens`],
     measured && [
       "Held-out batch loss",
       formatLoss(measured.held_out_loss * node.loss_unit.scale),
@@ -145,6 +160,11 @@ function showNode() {
     ["Peak memory", formatBytes(numbers.peak_rss_bytes)],
   ]);
   byId("model-section").hidden = !node.can_generate || (state.frozen_s && !state.model);
+}
+
+function showValidationCurve() {
+  byId("validation-section").hidden = !state.validation_curve.length;
+  charts.validation.show(state.validation_curve);
 }
 
 function showMetricsLog() {
@@ -297,6 +317,7 @@ function update({ new_samples: newSamples, ...changes }) {
   Object.assign(state, changes);
   state.metrics_log.push(...(newSamples ?? []));
   showNode();
+  if (changes.validation_curve) showValidationCurve();
   if (isFirst || newSamples || changes.metrics_log || changes.member_list) showMetricsLog();
   if (isFirst || changes.member_list) showMembers();
   if (isFirst || "model" in changes) showModel();

@@ -1,0 +1,165 @@
+"""Measure the points of the validation curve, if the admin has named this node as a sealer.
+
+The scorer takes the merged model as it is, and scores it in a thread while the node goes on syncing and sealing. It
+then signs the result, and hands it to the `Sealer` for the next manifest. See docs/design/datasets.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.notices import Code, Notice
+from spikemesh.swarm.codec.curve import is_valid_loss, sign_point
+from spikemesh.swarm.crdt.curve import CurvePoint, get_scored_tokens
+from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.roles.sealer import Sealer, compute_turn_s
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.progress import Progress
+
+Score = Callable[[Vector, Progress], float]
+"""Maps the merged weights to their loss on the run's validation set, in nats per byte.
+
+It raises `SpikemeshError` if it lacks the text or the memory. It must call `advance` on the `Progress` often, because
+that call raises an exception to stop it.
+"""
+
+POINTS_PER_BUDGET = 32
+MAX_PERIOD_S = 3600.0
+"""A point is due after each such fraction of the budget, and after this time if the model has been trained since."""
+
+REST_RATIO = 9
+FINAL_REST_RATIO = 1
+"""After scoring, a node rests for this many times as long, so scoring takes at most a tenth of one core.
+
+The rest is shorter once the budget is spent. Only a few late updates follow then, and people wait for the result.
+"""
+
+POLL_S = 0.5
+RETRY_S = 60.0
+
+
+class _Stopped(Exception):
+    """Ends a call of `Score` whose result is no longer needed."""
+
+
+@dataclass(frozen=True)
+class _StopCheck:
+    """A `Progress` that displays nothing, and raises `_Stopped` once `should_stop` returns True."""
+
+    should_stop: Callable[[], bool]
+
+    def begin(self, label: str, total: int, unit: str = "bytes") -> None:
+        self.advance(0)
+
+    def advance(self, amount: int) -> None:
+        if self.should_stop():
+            raise _Stopped
+
+
+class Scorer:
+    """Scores the merged model whenever a point is due. It does nothing while the node is not a sealer."""
+
+    def __init__(self, context: NodeContext, sealer: Sealer, score: Score) -> None:
+        self._context = context
+        self._ledger = context.ledger
+        self._sealer = sealer
+        self._score = score
+        self._scored_tokens = 0
+        self._scored_at_s = context.clock.monotonic_s()  # When this node first saw the point with those tokens.
+
+    async def run(self) -> None:
+        """Add points to the curve until canceled."""
+        context = self._context
+        clock = context.clock
+        await context.has_started.wait()
+        is_failing = False
+        duration_s = 0.0
+        while True:
+            await self._wait_for_turn(duration_s)
+            start_s = clock.monotonic_s()
+            try:
+                with contextlib.suppress(_Stopped):
+                    await self._add_point()
+                is_failing = False
+            except (SpikemeshError, OSError, MemoryError) as error:
+                if not is_failing:  # The cause usually lasts, and one warning is enough.
+                    action = "score the model for the validation curve"
+                    context.events.emit(Notice.failure(Code.SCORING_FAILED, action, str(error) or "out of memory"))
+                is_failing = True
+            duration_s = clock.monotonic_s() - start_s
+            if is_failing:
+                await clock.sleep(RETRY_S)
+
+    async def _wait_for_turn(self, last_duration_s: float) -> None:
+        """Wait until a point is due, this node has rested, and the sealers before it have had time to add the point."""
+        context = self._context
+        clock = context.clock
+        rest_start_s = clock.monotonic_s()
+        while True:
+            await context.admission.wait_for(self._is_due)
+            due_since_s = clock.monotonic_s()
+            scored_tokens = self._scored_tokens
+            while self._is_due() and self._scored_tokens == scored_tokens:
+                now_s = clock.monotonic_s()
+                records = self._ledger.records
+                rest_ratio = FINAL_REST_RATIO if records.is_budget_spent else REST_RATIO
+                has_rested = now_s - rest_start_s >= rest_ratio * last_duration_s
+                sealers = records.sealers_in_turn
+                turn = sealers.index(context.identity.id) if context.identity.id in sealers else 0
+                is_own_turn = now_s - due_since_s >= turn * (compute_turn_s(self._ledger) + last_duration_s)
+                if has_rested and is_own_turn and not context.catch_up.is_busy:
+                    return
+                await clock.sleep(POLL_S)
+
+    def _is_due(self) -> bool:
+        if not self._context.is_sealer:
+            return False
+        now_s = self._context.clock.monotonic_s()
+        scored_tokens = get_scored_tokens(self._sealer.curve)
+        if scored_tokens != self._scored_tokens:
+            self._scored_tokens = scored_tokens
+            self._scored_at_s = now_s
+
+        # While a branch of a partition waits to be averaged, the model is about to change even without training.
+        records = self._ledger.records
+        budget = records.budget_tokens
+        if budget is None or records.waiting or not scored_tokens < records.num_tokens <= MAX_COUNTER:
+            return False
+        if records.is_budget_spent or now_s - self._scored_at_s >= MAX_PERIOD_S:
+            return True
+        return POINTS_PER_BUDGET * records.num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
+
+    async def _add_point(self) -> None:
+        """Score the current model, and pass the signed point to the sealer."""
+        context = self._context
+        ledger = self._ledger
+        replica = ledger.replica
+        reset = replica.records.manifest.body.reset
+        scored_tokens = self._scored_tokens
+        task = asyncio.current_task()
+        assert task is not None
+
+        def should_stop() -> bool:
+            # A canceled task waits for its thread, so without this check scoring would delay the node's shutdown.
+            if task.cancelling():
+                return True
+            has_other_point = get_scored_tokens(self._sealer.curve) > scored_tokens
+            return has_other_point or ledger.manifest.body.reset != reset
+
+        weights = ledger.materialize(replica.accumulator)
+        loss_nats = float(await context.offload(self._score, weights, _StopCheck(should_stop)))
+        if not is_valid_loss(loss_nats):
+            raise SpikemeshError(f"its loss is {loss_nats:g}, so its training has diverged.")
+        identity = context.identity
+        point = CurvePoint(
+            num_tokens=replica.records.num_tokens,
+            loss_nats=loss_nats,
+            digest=replica.digest,
+            signer=identity.id,
+        )
+        await self._sealer.add_point(sign_point(point, ledger.run_id, identity.private_key), reset)

@@ -1,0 +1,82 @@
+"""Real nodes show the curve that a sealer has signed, and anybody can recompute its last point."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import spikemesh
+from spikemesh.errors import DataError, SpikemeshError
+from spikemesh.lm import validation
+from spikemesh.run.folder import VALIDATION, RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.monitor.metrics import list_metrics
+from spikemesh.utils.files import capacity
+from spikemesh.utils.progress import SILENT
+from spikemesh.utils.units import nats_to_bits
+from tests import hang
+from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a private dataset
+
+pytestmark = pytest.mark.long
+
+TOLERANCE_BPB = 0.005
+
+
+def has_last_point(node: spikemesh.Run) -> bool:
+    stats = node.statistics()
+    return stats is not None and any(point.digest == stats.digest for point in stats.validation_curve)
+
+
+def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_path: Path) -> None:  # noqa: F811
+    with spikemesh.join(spikemesh.create(tmp_path / "founder", preset="tiny"), bind="127.0.0.1:0") as founder:
+        founder.wait(hang.HANG_S)
+        hang.wait_until(lambda: has_last_point(founder), founder.statistics)
+        with spikemesh.join(founder.ticket, tmp_path / "follower", bind="127.0.0.1:0", train=False) as follower:
+            log = follower.path / "events.jsonl"
+            hang.wait_until(lambda: has_last_point(follower) and "model_scored" in log.read_text(), follower.statistics)
+
+    curve = follower.validation_curve()
+    stats = follower.statistics()
+    assert curve == founder.validation_curve() == [*stats.validation_curve]
+    assert len(curve) > 1 and curve[-1].num_tokens >= stats.budget_tokens
+    last = curve[-1]
+    result = json.loads(run("eval", follower.path, "--json")[1])
+    assert result["digest"] == last.digest
+    assert result["bits_per_byte"] == pytest.approx(last.bits_per_byte, abs=TOLERANCE_BPB)
+    assert curve[0].bits_per_byte > last.bits_per_byte + TOLERANCE_BPB
+
+    assert f"{last.bits_per_byte:.3f}" in run("status", follower.path)[1]
+    assert len(json.loads(run("status", follower.path, "--json")[1])["validation_curve"]) == len(curve)
+    assert last.bits_per_byte in [metric.value for metric in list_metrics(stats)]
+
+
+def test_scoring_needs_the_private_text_and_enough_memory(
+    text: Path,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    folder = RunFolder(spikemesh.create(tmp_path / "run", preset="tiny", data=text).path)
+    score = validation.make_scorer(folder.read_genesis(), folder)
+    theta = read_merged_weights(folder.path).theta
+    shutil.move(folder.path / VALIDATION, tmp_path / "copy")
+    for call in (lambda: score(theta, SILENT), lambda: spikemesh.evaluate(folder.path)):
+        with pytest.raises(DataError, match=VALIDATION):
+            call()
+    with pytest.raises(DataError):
+        spikemesh.evaluate("storybook")
+
+    shutil.move(tmp_path / "copy", folder.path / VALIDATION)  # A running sealer needs no restart.
+    expected = spikemesh.evaluate(folder.path).bits_per_byte
+    assert nats_to_bits(score(theta, SILENT)) == pytest.approx(expected, abs=TOLERANCE_BPB)
+
+    # The sealer survives only errors of this class.
+    with pytest.raises(SpikemeshError):
+        score(np.full_like(theta, np.inf), SILENT)
+    monkeypatch.setattr(validation, "SCORING_BYTES_PER_PARAMETER", 1 << 20)
+    monkeypatch.setattr(capacity, "available_memory_bytes", lambda: 1 << 20)
+    with pytest.raises(SpikemeshError, match="memory"):
+        score(theta, SILENT)
