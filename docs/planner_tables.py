@@ -7,14 +7,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from spikemesh.lm.data.estimate import estimate_plain_dataset
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.utils.units import format_tokens
 
-SCENARIO = Scenario(num_workers=200, mbit=50, data_gb=100, keep_gb=NodeConfig().keep_gb)
+DATA_GB = 1000
+SCENARIO = Scenario(
+    num_workers=200, mbit=50, dataset=estimate_plain_dataset(DATA_GB * 10**9), keep_gb=NodeConfig().keep_gb
+)
 
 COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
-    "traffic per round (GB)": lambda plan: f"{plan.traffic_bytes / 1e9:,.1f}",
+    "download per day (GB)": lambda plan: f"{plan.timing.download_bytes_per_day / 1e9:,.0f}",
     "round (min)": lambda plan: _format_minutes(plan.timing.round_s),
     "connection busy (%)": lambda plan: f"{100 * plan.timing.busy_s['network'] / plan.timing.round_s:.0f}",
     "time to join (min)": lambda plan: _format_minutes(plan.timing.join_s),
@@ -41,7 +46,8 @@ def render_node() -> str:
 
 def render_swarm() -> str:
     plans = {f"{count:,}": _plan(num_workers=count) for count in (10, 30, 100, 300, 1000, 3000, 10_000)}
-    caption = f"These runs train on {SCENARIO.data_gb:g} GB of text, with connections of {SCENARIO.mbit:g} Mbit/s."
+    budget = f"{format_tokens(_plan().num_tokens)} tokens from {DATA_GB:,} GB of text"
+    caption = f"These runs train on {budget}, with connections of {SCENARIO.mbit:g} Mbit/s."
     return f"{caption}\n\n{_format_plans('workers', plans)}"
 
 

@@ -8,11 +8,15 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
+import numpy as np
 import pytest
 
 from benchmarks.model.support.gpu_counter import extrapolate_costs
 from benchmarks.model.support.gpu_speed import T4, plan_for_t4
+from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
+from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import PROTOCOL_OVERHEAD, RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.codec import max_delta_bytes
@@ -21,8 +25,8 @@ from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 
-def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: float) -> RunPlan:
-    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "data_gb": 100, "keep_gb": 4, **changes})
+def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
+    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, **changes})
     return plan_run(load_preset(preset, overrides), scenario)
 
 
@@ -51,13 +55,49 @@ def test_more_workers_help_only_until_saturation() -> None:
     )
 
 
-def test_longer_tokens_cover_the_same_text_in_fewer_rounds() -> None:
-    short, long = (plan("1b", bytes_per_token=size, tokens_per_s=1000, num_workers=1) for size in (1, 4))
-    assert short.text_bytes == pytest.approx(100e9, rel=0.001) == long.text_bytes
-    assert long.num_tokens == pytest.approx(25e9, rel=0.001)
-    assert short.timing.duration_s == pytest.approx(4 * long.timing.duration_s, rel=0.001)
-    assert long.timing.tokens_per_s == pytest.approx(1000, rel=0.01)
-    assert long.timing.bytes_per_s == pytest.approx(long.text_bytes / long.timing.duration_s)
+def test_the_budget_sets_the_duration_and_longer_tokens_need_more_data() -> None:
+    options = {"tokens_per_s": 1000, "num_workers": 1, "dataset": estimate_plain_dataset(10**12)}
+    short, long = (plan("1b", {"train.budget_tokens": 10**10}, bytes_per_token=size, **options) for size in (1, 4))
+    assert short.timing.duration_s == long.timing.duration_s == pytest.approx(10**10 / 1000, rel=0.01)
+    assert long.text_bytes == 4 * short.text_bytes == 4 * 10**10
+    assert long.data_traffic_bytes == pytest.approx(4 * short.data_traffic_bytes)
+    assert long.timing.bytes_per_s == pytest.approx(long.text_bytes / long.timing.duration_s, rel=0.001)
+
+
+def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None:
+    without = plan()
+    result = plan(dataset=estimate_plain_dataset(10**12, compression=2))
+    timing = result.timing
+    days = timing.duration_s / 86_400
+    assert timing.upload_bytes_per_day == without.timing.upload_bytes_per_day == without.timing.download_bytes_per_day
+    assert timing.upload_bytes_per_day == pytest.approx(result.traffic_bytes * 86_400 / timing.round_s)
+    downloaded_bytes = 200 * days * (timing.download_bytes_per_day - timing.upload_bytes_per_day)
+    assert downloaded_bytes == pytest.approx(result.text_bytes / 2 / 0.95 * (1 + PROTOCOL_OVERHEAD), rel=0.001)
+    assert 0 < result.disk_bytes - without.disk_bytes <= 2e9
+    assert result.follower_disk_bytes == without.follower_disk_bytes
+
+
+def test_large_gzip_files_are_downloaded_repeatedly_and_small_datasets_once() -> None:
+    gzip = estimate_dataset(Listing(origin=Web(), column="", train=(DataFile("a.jsonl.gz", 320 * 10**6),)))
+    assert gzip.estimate_download_bytes(2 * gzip.train_bytes) == 2 * 3 * gzip.file_bytes
+    small = estimate_plain_dataset(10**8)
+    assert small.estimate_download_bytes(5 * small.train_bytes) == small.cache_bytes == 10**8
+
+
+@pytest.mark.parametrize(("num_workers", "epochs"), [(200, 0.1), (200, 1), (1, 0.9), (1, 2.5), (3, 1.5), (3, 7.5)])
+def test_the_text_that_is_read_twice_matches_a_simulation(num_workers: int, epochs: float) -> None:
+    num_pieces = 30_000
+    rng = np.random.default_rng(0)
+    reads = []
+    for _ in range(num_workers):
+        num_left = round(epochs * num_pieces / num_workers)
+        while num_left:  # Each epoch of a worker has a new order.
+            reads.append(rng.choice(num_pieces, min(num_left, num_pieces), replace=False))
+            num_left -= len(reads[-1])
+    read = np.concatenate(reads)
+    dataset = estimate_plain_dataset(10**9)
+    expected = dataset.estimate_repeated_fraction(epochs * dataset.train_bytes, num_workers)
+    assert expected == pytest.approx(1 - len(np.unique(read)) / len(read), abs=0.01)
 
 
 def test_the_assumed_size_of_a_token_grows_with_the_vocabulary() -> None:
@@ -106,7 +146,7 @@ def test_an_unknown_speed_is_not_guessed(preset: str, overrides: Mapping[str, ob
 
 
 def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
-    command = "plan", "--preset", "10b", "--workers", "5000", "--data-gb", "100"
+    command = "plan", "--preset", "10b", "--workers", "5000", "--tokens", "20B", "--data-gb", "100"
     code, out, _ = run(*command)
     words = " ".join(out.split())
     assert code == 0 and "bottleneck network" in words and "never catches up" in words
@@ -117,8 +157,17 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     assert result["timing"]["bottleneck"] == "training" and result["num_rounds"] == 1
     assert (result["inputs"][0]["value"], result["inputs"][0]["origin"]) == (900, "measured")
     result = json.loads(run(*command, "--bytes-per-token", "2", "--json")[1])
-    assert result["text_bytes"] == 2 * result["num_tokens"]
+    assert result["text_bytes"] == 2 * result["num_tokens"] == 40e9
+    assert run(*command, "--data", ".")[0] == run("plan", "--compression", "2")[0] == 2
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
+
+
+def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
+    (tmp_path / "a.txt").write_text("a" * 1000)
+    (tmp_path / "b.txt.gz").write_bytes(bytes(1000))  # It is never opened.
+    result = json.loads(run("plan", "--preset", "tiny", "--tokens", "1M", "--data", tmp_path, "--json")[1])
+    assert 2000 == result["scenario"]["dataset"]["file_bytes"] < result["scenario"]["dataset"]["train_bytes"]
+    assert result["data_traffic_bytes"] == 0 and result["repeated_fraction"] > 0.99
 
 
 def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:  # noqa: F811

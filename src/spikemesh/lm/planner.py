@@ -1,9 +1,9 @@
 """Estimate what a run asks of each worker, how long it takes, and what limits its size. This is `spikemesh plan`.
 
-Every node downloads every update, and *merges* it into the accumulator, its integer sum of all updates. A node's
-traffic and merge time per round therefore grow with the number of workers, while its training time hardly does. The
-three work in parallel, so the slowest sets the length of a round. All workers are assumed to be alike and always
-online.
+A worker streams its part of the dataset. Every node also downloads every update, and *merges* it into the
+accumulator, its integer sum of all updates. A node's traffic and merge time per round therefore grow with the number of
+workers, while its training time hardly does. The three work in parallel, so the slowest sets the length of a round.
+All workers are assumed to be alike and always online.
 
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
@@ -24,12 +24,16 @@ import msgspec
 import numpy as np
 
 from spikemesh.diloco.round_length import MAX_LAG
+from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
+from spikemesh.lm.validation import SCORING_BYTES_PER_PARAMETER
 from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
+
+DAY_S = 86_400
 
 PROTOCOL_OVERHEAD = 0.1
 """Packet headers, records and repeated downloads, as a fraction of the payload."""
@@ -63,12 +67,12 @@ Origin = Literal["measured", "estimated", "assumed"]
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):
-    """The workers of a planned run.
+    """The workers and the data of a planned run. Its budget is part of the preset.
 
     Attributes:
         num_workers: The number of workers.
         mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
-        data_gb: The text that all workers together train on. None trains for the preset's number of rounds.
+        dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
         tokens_per_s: Each worker's measured training speed. None uses the estimate for a T4, if there is one.
         bytes_per_token: The mean size of a token in the text. None assumes English prose.
         keep_gb: Each node's disk budget for updates.
@@ -77,7 +81,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
 
     num_workers: int
     mbit: float
-    data_gb: float | None = None
+    dataset: DatasetEstimate | None = None
     tokens_per_s: float | None = None
     bytes_per_token: float | None = None
     keep_gb: float
@@ -117,6 +121,10 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     sealers_away_s: float
     """The time until workers pause, if the last sealer stops just before it would have sealed."""
     duration_s: float
+    """The time until the budget is spent."""
+    download_bytes_per_day: int
+    upload_bytes_per_day: int
+    """A worker's mean traffic. The download includes the dataset."""
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,22 +134,28 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     size: SizeEstimate
     """The model's size, and the memory that each kind of node needs."""
     disk_bytes: int
-    """The peak size of a worker's folder, including the stored updates and the restore points."""
+    """The peak size of a worker's folder, including the stored updates, the restore points and the dataset's cache."""
     follower_disk_bytes: int
     """The same for a node that does not train."""
     restore_bytes: int
     """The part of both that a full set of restore points takes."""
     traffic_bytes: int
-    """What a node downloads per round. On average it uploads as much, because each download is a peer's upload."""
+    """The updates that a node downloads per round. On average it uploads as much, because its peers download too."""
+    data_traffic_bytes: int
+    """What a worker downloads of the dataset per round."""
+    scoring_bytes: int
+    """The additional memory that a sealer needs to score the validation set."""
     join_bytes: int
     """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
     num_rounds: int
     num_tokens: int
-    """What all workers together train on."""
+    """The run's budget."""
     text_bytes: int
     """The size of the text of those tokens."""
+    repeated_fraction: float | None
+    """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
     timing: Timing | None
     """None if the scenario gives no training speed, and the package has no estimate for this model."""
     inputs: tuple[Input, ...]
@@ -155,16 +169,23 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     keep_gb = scenario.keep_gb
     token_size = _find_token_size(preset, scenario)
     round_tokens = config.round_tokens
-    num_rounds = math.ceil(config.num_updates / num_workers)
-    if scenario.data_gb is not None:
-        num_rounds = math.ceil(scenario.data_gb * 1e9 / (num_workers * round_tokens * token_size.value))
-    num_updates = num_workers * num_rounds
+    num_updates = config.num_updates
+    num_rounds = math.ceil(num_updates / num_workers)
+    text_bytes = round(config.budget_tokens * token_size.value)
+
+    # A node forwards about as many updates as it receives. Only its download also includes the dataset.
+    dataset = scenario.dataset
+    traffic_bytes = round((num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD))
+    data_traffic_bytes = 0
+    if dataset is not None:
+        download_bytes = dataset.estimate_download_bytes(num_rounds * round_tokens * token_size.value)
+        data_traffic_bytes = round(download_bytes / num_rounds * (1 + PROTOCOL_OVERHEAD))
 
     # Besides the initial weights, a new node needs the sum of the sealed updates, and each of the unsealed ones.
     unsealed_bytes = min(_estimate_unsealed_bytes(footprint), num_updates * footprint.update_bytes)
     backlog_bytes = footprint.estimate_snapshot_bytes(num_updates) + unsealed_bytes
 
-    inputs = (token_size, *_list_other_inputs(scenario, footprint))
+    inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, footprint))
     timing = None
     speed = _find_speed(preset, scenario)
     if speed is not None:
@@ -175,24 +196,29 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
             steps_s=round_tokens / speed.value,
             round_tokens=round_tokens,
             bytes_per_token=token_size.value,
-            num_rounds=num_rounds,
+            num_rounds=max(1, num_updates / num_workers),
+            data_traffic_bytes=data_traffic_bytes,
             backlog_bytes=backlog_bytes,
         )
 
     restore_bytes = footprint.estimate_restore_bytes(num_updates, scenario.restore_gb)
+    cache_bytes = 0 if dataset is None else dataset.cache_bytes
     follower = replace(footprint, state_bytes=None)
     return RunPlan(
         scenario=scenario,
         size=estimate_size(preset),
-        disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes,
+        disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes + cache_bytes,
         follower_disk_bytes=follower.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes,
         restore_bytes=restore_bytes,
-        traffic_bytes=round((num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD)),
+        traffic_bytes=traffic_bytes,
+        data_traffic_bytes=data_traffic_bytes,
+        scoring_bytes=SCORING_BYTES_PER_PARAMETER * footprint.num_parameters,
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,
-        num_tokens=num_updates * round_tokens,
-        text_bytes=round(num_updates * round_tokens * token_size.value),
+        num_tokens=config.budget_tokens,
+        text_bytes=text_bytes,
+        repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
         timing=timing,
         inputs=inputs,
     )
@@ -230,20 +256,24 @@ def _estimate_timing(
     steps_s: float,
     round_tokens: int,
     bytes_per_token: float,
-    num_rounds: int,
+    num_rounds: float,
+    data_traffic_bytes: int,
     backlog_bytes: int,
 ) -> Timing:
     """Estimate the durations of a run in which a worker's steps of one round take `steps_s` for `round_tokens`."""
     num_workers = scenario.num_workers
     num_parameters = footprint.num_parameters
-    payload_bytes_per_s = scenario.mbit * 1e6 / 8 / (1 + PROTOCOL_OVERHEAD)
+    link_bytes_per_s = scenario.mbit * 1e6 / 8
+    payload_bytes_per_s = link_bytes_per_s / (1 + PROTOCOL_OVERHEAD)
+    data_s = data_traffic_bytes / link_bytes_per_s
 
     # One update's cost. Merges are counted in full batches, because updates queue up once merging is slow.
     download_s = footprint.update_bytes / payload_bytes_per_s
     merge_s = num_parameters * (PASS_S_PER_PARAMETER / MERGE_BATCH + MERGE_S_PER_VALUE * footprint.topk_fraction)
+    upload_s = (num_workers - 1) * download_s
     busy_s: dict[Resource, float] = {
         "training": _estimate_training_s(num_parameters, steps_s, num_workers),
-        "network": (num_workers - 1) * download_s,
+        "network": upload_s + data_s,
         "merging": num_workers * MERGES_PER_UPDATE * merge_s,
     }
     bottleneck = max(busy_s, key=busy_s.__getitem__)
@@ -266,12 +296,14 @@ def _estimate_timing(
         bottleneck=bottleneck,
         round_s=round_s,
         max_workers={
-            "network": 1 + math.floor(large_swarm_round_s / download_s),
+            "network": 1 + math.floor(max(0, large_swarm_round_s - data_s) / download_s),
             "merging": math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s)),
         },
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
         sealers_away_s=num_fitting_updates / num_workers * round_s,
         duration_s=num_rounds * round_s,
+        download_bytes_per_day=round(busy_s["network"] / round_s * link_bytes_per_s * DAY_S),
+        upload_bytes_per_day=round(upload_s / round_s * link_bytes_per_s * DAY_S),
     )
 
 
@@ -286,6 +318,15 @@ def _estimate_training_s(num_parameters: int, steps_s: float, num_workers: float
     copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
     return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
+
+
+def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:
+    if dataset is None:
+        return ()
+    return (
+        Input("dataset", dataset.file_bytes / 1e9, "GB", "measured", "in its training files, as listed or given"),
+        Input("compression", dataset.compression, "bytes of text per byte", "assumed", "as given, or by file type"),
+    )
 
 
 def _list_other_inputs(scenario: Scenario, footprint: Footprint) -> tuple[Input, ...]:

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
+from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
 from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
@@ -25,6 +26,7 @@ from spikemesh.ui.display.formatting import format_percent
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
+    from spikemesh.lm.data.estimate import DatasetEstimate
     from spikemesh.lm.planner import RunPlan
 
 _number_option = partial(typer.Option, min=1e-6, max=1e9)
@@ -38,9 +40,29 @@ def plan(
         float,
         _number_option(help="Speed of a worker's connection in Mbit/s. Give the slower direction, usually upload."),
     ] = 50,
+    tokens: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N", help="The budget of all workers together, such as 10M or 25B. Default: the preset's."
+        ),
+    ] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="DATASET", help="The dataset, as for `spikemesh init`. Its files are listed, but not downloaded."
+        ),
+    ] = None,
     data_gb: Annotated[
+        float | None, _number_option(help="Size of a remote dataset's files in GB, to plan without --data.")
+    ] = None,
+    compression: Annotated[
         float | None,
-        _number_option(help="GB of text that all workers together train on. Default: the preset's rounds."),
+        _number_option(
+            min=0.001,
+            max=1000,
+            help="Bytes of text per byte of the dataset's files. Default: 1.7 for Parquet, 2.7 for .gz and .zst, and "
+            "otherwise 1.",
+        ),
     ] = None,
     tokens_per_s: Annotated[
         float | None,
@@ -73,19 +95,22 @@ def plan(
     \b
     Examples:
       spikemesh plan --preset 25m
-      spikemesh plan --preset 10b --workers 200 --mbit 50 --data-gb 100
+      spikemesh plan --preset 10b --workers 200 --mbit 50 --tokens 25B --data-gb 500
+      spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
     from spikemesh.lm.planner import Scenario, plan_run
 
     with usage_errors("--set"):
         overrides = parse_overrides(assignments or ())
+    with usage_errors("--tokens"):
+        overrides = with_budget(overrides, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
         configs = load_preset(preset, overrides=overrides)
     scenario = Scenario(
         num_workers=workers,
         mbit=mbit,
-        data_gb=data_gb,
+        dataset=_estimate_dataset(data, data_gb, compression),
         tokens_per_s=tokens_per_s,
         bytes_per_token=bytes_per_token,
         keep_gb=keep_gb,
@@ -125,6 +150,23 @@ def plan(
         )
 
 
+def _estimate_dataset(
+    locations: list[str] | None, data_gb: float | None, compression: float | None
+) -> DatasetEstimate | None:
+    from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
+    from spikemesh.lm.data.sources import list_dataset
+
+    if locations and data_gb is not None:
+        raise typer.BadParameter("it replaces --data, so pass only one of them", param_hint="--data-gb")
+    if locations:
+        return estimate_dataset(list_dataset(" ".join(locations)).listing, compression)
+    if data_gb is not None:
+        return estimate_plain_dataset(round(data_gb * 1e9), compression)
+    if compression is not None:
+        raise typer.BadParameter("it describes a dataset, so also pass --data or --data-gb", param_hint="--compression")
+    return None
+
+
 def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     size = plan.size
     yield "shape", f"{format_count(size.num_layers, 'block')}, {size.num_neurons:,} neurons"
@@ -153,18 +195,34 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     on_cpu = format_bytes(size.train_bytes)
     following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
+    yield "  sealers", f"{format_bytes(plan.scoring_bytes)} more while they score the validation set"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
     yield "  restore points", format_bytes(plan.restore_bytes)
+    dataset = plan.scenario.dataset
+    if dataset is not None:
+        yield "  dataset's cache", format_bytes(dataset.cache_bytes)
     yield "  without updates", f"{format_bytes(size.folder_bytes)} (weights, their sums and the training state)"
     traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(size.update_bytes)
     yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
+    if dataset is None:
+        yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
+    else:
+        yield "  dataset", f"{format_bytes(plan.data_traffic_bytes)} more down"
+    if plan.timing is not None:
+        down = format_bytes(plan.timing.download_bytes_per_day)
+        up = format_bytes(plan.timing.upload_bytes_per_day)
+        yield "traffic per day", f"{down} down, {up} up"
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
 
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     text = format_bytes(plan.text_bytes)
-    yield "length", f"{plan.num_tokens:,} tokens or {text} of text (`init --tokens {format_tokens(plan.num_tokens)}`)"
+    yield "budget", f"{format_tokens(plan.num_tokens)} tokens, or {text} of text"
+    dataset = plan.scenario.dataset
+    if dataset is not None and plan.repeated_fraction is not None:
+        epochs = f"{plan.text_bytes / dataset.train_bytes:.3g} epochs of {format_bytes(dataset.train_bytes)} of text"
+        yield "text read twice", f"{format_percent(plan.repeated_fraction)} of what the workers read, in {epochs}"
     timing = plan.timing
     if timing is None:
         return
