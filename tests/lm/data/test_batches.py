@@ -227,17 +227,29 @@ def test_timeout_in_the_middle_of_a_batch_loses_nothing(timeouts: set[int]) -> N
     spans = open_spans([TEXT], seq_len=10, span_sequences=2)
     wait_until_ready = spans.wait_until_ready
     calls = count()
+    expired_s = list[float]()  # The thread that reads ahead passes 0, and its timeouts must not reach the caller.
 
     def wait_or_time_out(timeout_s: float | None = None) -> bool:
-        times_out = timeout_s is not None and next(calls) in timeouts
-        return not times_out and wait_until_ready()
+        if timeout_s is not None and next(calls) in timeouts:
+            expired_s.append(timeout_s)
+            return False
+        return wait_until_ready()
 
     stream = BatchStream(spans, batch_size=4)
     twin = BatchStream(open_spans([TEXT], seq_len=10, span_sequences=2), batch_size=4)
     num_timeouts = 0
     with mock.patch.object(spans, "wait_until_ready", wait_or_time_out):
         for _ in range(5 * INTERLEAVE_STEPS):
-            while not stream.wait_until_ready(0.0):
+            while not stream.wait_until_ready(1.0):
                 num_timeouts += 1
             np.testing.assert_equal(stream.read_batch(), twin.read_batch())
-    assert num_timeouts == len(timeouts)
+    assert len(expired_s) == len(timeouts) and num_timeouts == expired_s.count(1.0)
+
+
+def test_the_position_leaves_out_the_batch_that_is_read_ahead() -> None:
+    pieces = TextPieces(ConcatenatedText([TEXT]))
+    stream = BatchStream(SpanStream(pieces, TOKENIZER, seq_len=10, seed=0), batch_size=4)
+    stream.read_batch()
+    stream.wait_until_ready()
+    resumed = BatchStream(SpanStream(pieces, TOKENIZER, seq_len=10, seed=0, position=stream.position), batch_size=4)
+    assert np.array_equal(resumed.read_batch().tokens, stream.read_batch().tokens)

@@ -118,7 +118,7 @@ def test_resume_is_bit_exact(make_trainer: MakeTrainer) -> None:
     first.learner.outer.rebase(first.learner.outer.merged + make_remote_update(first, 3))
     first.train(2, 0.25)  # mid-round: live and base differ
     state = round_trip_state(first)
-    resumed = make_trainer(position=first.batches.spans.position)
+    resumed = make_trainer(position=first.batches.position)
     for trainer in (first, resumed):
         trainer.learner.outer.rebase(first.learner.outer.merged)  # A node that starts does this first.
     resumed.learner.load_state(state)

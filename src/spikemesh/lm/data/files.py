@@ -32,7 +32,7 @@ MAX_DELAY_S = 30.0
 MIN_OUTAGE_FAILURES = 6
 """Fewer failures in a row pass within seconds, and are not worth telling the user."""
 MAX_INTERACTIVE_ATTEMPTS = 12
-"""These take about two minutes. If a third of all requests fail, one call in half a million gives up."""
+"""These take about two minutes. If a third of all attempts fail, one call in half a million gives up."""
 
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""

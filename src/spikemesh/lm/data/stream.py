@@ -12,10 +12,12 @@ is the number of sequences and L is the sequence length.
 
 from __future__ import annotations
 
+import atexit
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Collection
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, NamedTuple, Protocol
@@ -41,6 +43,9 @@ INTERLEAVE_STEPS = 8
 The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
 row and overfit to it (see docs/findings.md).
 """
+
+LOADING_THREAD_NAME = "dataset"
+MAX_EXIT_WAIT_S = 10.0
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -276,18 +281,32 @@ class TokenBatch(NamedTuple):
 class BatchStream:
     """An endless stream of batches, for truncated backpropagation through time. Only one thread may use it at a time.
 
-    A stream that starts at the position of `spans` skips the rest of the spans that this one has begun.
+    A background thread encodes the next batch during a step. A GPU would otherwise stand idle for that time.
+
+    Attributes:
+        position: The position after the last batch. A stream that starts there skips the rest of the spans that this
+            one has begun.
     """
 
     def __init__(self, spans: SpanStream, batch_size: int) -> None:
         self.spans = spans
+        self.position = spans.position
         self._batch_size = batch_size
         # The steps take turns between groups of B spans. A group has the unread rest of each, or None at first.
         self._groups: deque[list[Tokens | None]] = deque([None] * batch_size for _ in range(INTERLEAVE_STEPS))
         self._resets = np.zeros(batch_size, np.bool_)
+        self._thread = ThreadPoolExecutor(1, "batches")
+        self._prefetch: Future[bool] | None = None
 
     def wait_until_ready(self, timeout_s: float | None = None) -> bool:
         """Like `SpanStream.wait_until_ready`, for all spans that the next batch needs."""
+        if self._prefetch is not None:
+            self._prefetch.result()
+            self._prefetch = None
+        return self._read_spans(timeout_s)
+
+    def _read_spans(self, timeout_s: float | None) -> bool:
+        """Give each row of the next batch a span, unless it has one. Return False after a timeout."""
         seq_len = self.spans.seq_len
         group = self._groups[0]
         for row, rest in enumerate(group):
@@ -311,6 +330,9 @@ class BatchStream:
         self._groups.append([span[seq_len:] for span in spans])
         batch = TokenBatch(np.stack([span[: seq_len + 1] for span in spans]), self._resets)
         self._resets = np.zeros(self._batch_size, np.bool_)
+        self.position = self.spans.position
+        # This thread never waits for a download, so waiting for it cannot make `wait_until_ready` hang.
+        self._prefetch = self._thread.submit(self._read_spans, 0.0)
         return batch
 
 
@@ -324,5 +346,14 @@ def _run_in_thread(work: Callable[[], _Loaded]) -> Future[_Loaded]:
         except Exception as error:  # noqa: BLE001 (The reading thread raises it.)
             future.set_exception(error)
 
-    threading.Thread(target=run, name="dataset", daemon=True).start()
+    threading.Thread(target=run, name=LOADING_THREAD_NAME, daemon=True).start()
     return future
+
+
+@atexit.register
+def _wait_for_loading() -> None:
+    """Let the pieces finish loading. Python aborts if a daemon thread returns from compiled code while it exits."""
+    deadline_s = time.monotonic() + MAX_EXIT_WAIT_S
+    for thread in threading.enumerate():
+        if thread.name == LOADING_THREAD_NAME:
+            thread.join(max(0.0, deadline_s - time.monotonic()))

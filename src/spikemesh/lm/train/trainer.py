@@ -168,10 +168,10 @@ class Trainer(LocalModel):
             report = self.train_step(hook.progress)
             hook.count_step(report)
             if self.learner.is_round_over:
-                save_position(self.batches.spans.position)
+                save_position(self.batches.position)
             hook.sync()
         self.data_wait_s = 0.0
-        save_position(self.batches.spans.position)
+        save_position(self.batches.position)
 
     def train(self, num_steps: int, progress: float) -> list[StepReport]:
         """Take `num_steps` steps without a node, as the only worker. `progress` is that of the first step."""
