@@ -37,13 +37,13 @@ class Scorer:
     """Measures held-out losses in bits per byte. Many cells have the same weights, which it evaluates only once."""
 
     def __init__(self, task: Task) -> None:
-        self._task = task
+        self.task = task
         self._losses: dict[bytes, float] = {}
 
     def score(self, theta: Floats) -> float:
         digest = blake3(theta.tobytes()).digest()
         if digest not in self._losses:
-            self._losses[digest] = nats_to_bits(self._task.compute_loss(theta))
+            self._losses[digest] = nats_to_bits(self.task.compute_loss(theta))
         return self._losses[digest]
 
 
@@ -108,6 +108,7 @@ def report_processes(report: Report, name: str, scorer: Scorer, outcome: partiti
         f"the first side had sealed {outcome.num_sealed} updates; "
         f"{outcome.num_averaged} averaged, {outcome.num_discarded} discarded"
     )
+    scorer = Scorer(scorer.task.with_run_model(outcome.config, outcome.healed))
     report_cell(report, f"{name}.{max(ROUNDS_APART)}_rounds", scorer, outcome.sides, outcome.healed, note)
 
 

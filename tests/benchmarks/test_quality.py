@@ -100,8 +100,9 @@ def test_in_training_the_transformers_copy_head_reads_the_earlier_text_of_its_sp
     trainer = TransformerTrainer(model, batches, config)
     contexts = []
     model.copy_head.register_forward_pre_hook(lambda _, inputs: contexts.append(inputs[1].flatten()))
-    for step in range(0, 4 * INTERLEAVE_STEPS, INTERLEAVE_STEPS):
+    for step in range(3 * INTERLEAVE_STEPS + 1):
         trainer.train_step(step, lr=0.0)
+    contexts = contexts[::INTERLEAVE_STEPS]  # The steps in between read other spans.
     assert [int((context != END_OF_TEXT).sum()) for context in contexts] == [16, 32, 48, 16]
     assert TOKENIZER.decode(contexts[2].tolist()) in TEXT
 

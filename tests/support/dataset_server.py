@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from mmap import mmap
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -15,6 +16,11 @@ REPO = "owner/name"
 COMMIT = "c0ffee" + "0" * 34
 CUT_SHORT = 0
 """As the result of `DatasetServer.fail`, this sends only half of the response."""
+HANG_UP = -1
+"""As the result of `DatasetServer.fail`, this closes the connection without a response."""
+
+Content = bytes | mmap
+"""The content of a file. A large one is mapped from the disk."""
 
 
 class Request(NamedTuple):
@@ -34,7 +40,7 @@ class DatasetServer(ThreadingHTTPServer):
         num_sent_bytes: The size of all files and parts of files that were sent.
     """
 
-    def __init__(self, files: Mapping[str, bytes]) -> None:
+    def __init__(self, files: Mapping[str, Content]) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.files = dict(files)
@@ -53,7 +59,7 @@ class DatasetServer(ThreadingHTTPServer):
 
 
 @contextmanager
-def serve_dataset(files: Mapping[str, bytes] = {}) -> Iterator[DatasetServer]:
+def serve_dataset(files: Mapping[str, Content] = {}) -> Iterator[DatasetServer]:
     with DatasetServer(files) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
@@ -71,6 +77,8 @@ class _Handler(BaseHTTPRequestHandler):
         server.requests.append(Request(path, self.headers["Authorization"]))
         self._failure = server.fail(path)
         resolve_prefix = f"/datasets/{REPO}/resolve/{COMMIT}/"
+        if self._failure == HANG_UP:
+            return
         if self._failure:
             self._send(self._failure)
         elif path == f"/api/datasets/{REPO}":
@@ -86,11 +94,11 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._send(404)
 
-    def _send_file(self, data: bytes) -> None:
+    def _send_file(self, data: Content) -> None:
         match = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
         if match is None or not self.server.has_ranges:
             self.server.num_sent_bytes += len(data)
-            self._send(200, data)
+            self._send(200, data[:])
             return
         start = int(match[1])
         part = data[start : int(match[2]) + 1]

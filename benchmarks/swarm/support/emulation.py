@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -125,6 +125,10 @@ class Task:
     seed: int = 0
     in_background: bool = False
     """Whether the spiking model's workers have a mirror, which `Delays` need."""
+
+    def with_run_model(self, config: ModelConfig, theta: Floats) -> Task:
+        """Return a copy with the model of a real run, whose `init` has learned a tokenizer of its own."""
+        return replace(self, model=SpikingLM.from_flat(config, theta))
 
     def make_workers(self, count: int) -> list[Worker]:
         """Create workers that each train on their own shard of the corpus."""

@@ -15,11 +15,13 @@ from unittest import mock
 import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
-from benchmarks.common.datasets import DICTIONARY, InMemoryDataset
+from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.processes import LOCAL, create_run, wait_until
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import NO_DELAYS, Delays, Floats, Task
 from spikemesh.diloco.outer import step
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW
 from spikemesh.run.folder import RunFolder
@@ -118,7 +120,11 @@ def _train(run: Run) -> dict[str, Any]:
     config, train_config, outer_config = load_preset(PRESET, run.overrides)
     model = emulation.initialize_on_text(config, corpus.train_text, train_config.seq_len)
     task = Task(model, corpus, train_config, outer_config, run.seed, in_background=run.method in DELAYS)
-    theta, sent_bytes = _train_processes(run) if run.method == "processes" else _emulate(run, task)
+    if run.method == "processes":
+        run_config, theta, sent_bytes = _train_processes(run, corpus)
+        task = task.with_run_model(run_config, theta)
+    else:
+        theta, sent_bytes = _emulate(run, task)
     return {
         "loss": round(task.compute_loss(theta), 4),
         "sent_bytes": sent_bytes // run.volunteers,
@@ -149,10 +155,12 @@ def _ablate(method: Method) -> contextlib.AbstractContextManager[object]:
     return contextlib.nullcontext()
 
 
-def _train_processes(run: Run) -> tuple[Floats, int]:
+def _train_processes(run: Run, corpus: InMemoryDataset) -> tuple[ModelConfig, Floats, int]:
     """Train with `spikemesh join` processes that exchange updates over QUIC. All start their first round together."""
-    data = str(DICTIONARY)
     with tempfile.TemporaryDirectory() as root:
+        # Given the whole dictionary, the nodes would hold out other text, and train on that which scores the run.
+        data = f"{root}/train.txt"
+        Path(data).write_bytes(bytes(corpus.train_text))
         folders = [RunFolder(Path(root) / f"volunteer{index}") for index in range(run.volunteers)]
         create_run(folders[0].path, PRESET, run.overrides, "--data", data)
         volunteers = [
@@ -162,7 +170,8 @@ def _train_processes(run: Run) -> tuple[Floats, int]:
             start_together(volunteers)
             wait_until(volunteers, lambda: have_converged([volunteer.statistics() for volunteer in volunteers]))
         merged = read_merged_weights(folders[0].path)
-    return merged.theta, sum(body.delta_bytes for body in get_visible(merged.records).values())
+        config = read_model_config(folders[0].read_genesis())
+    return config, merged.theta, sum(body.delta_bytes for body in get_visible(merged.records).values())
 
 
 def start_together(volunteers: Sequence[NodeProcess]) -> None:
