@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,7 @@ from spikemesh.swarm.codec.curve import sign_point
 from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, SetBudget
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles import scorer
 from spikemesh.swarm.roles.scorer import MAX_PERIOD_S, POINTS_PER_BUDGET, REST_RATIO
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S
 from spikemesh.utils.coordinates import Vector
@@ -148,11 +150,15 @@ def test_a_slow_run_is_scored_by_the_clock_unless_it_has_no_budget(budget: int |
     run_in_mesh("gossip", scenario, genesis=replace(GENESIS, budget_tokens=budget, round_tokens=budget and 1))
 
 
+def is_scoring(work: Callable[..., Any]) -> bool:
+    return isinstance(getattr(work, "__self__", None), scorer.Scorer)
+
+
 def make_slow_offload(duration_s: float, starts: list[float]) -> Callable[..., Coroutine[Any, Any, Any]]:
     """Return an `Offload` in which `score` takes virtual time, and notes when it starts."""
 
     async def offload(work: Callable[..., Any], *args: Any) -> Any:
-        if work is score:
+        if is_scoring(work):
             starts.append(asyncio.get_running_loop().time())
             await asyncio.sleep(duration_s)
         return work(*args)
@@ -160,7 +166,9 @@ def make_slow_offload(duration_s: float, starts: list[float]) -> Callable[..., C
     return offload
 
 
-def test_slow_scoring_takes_a_small_share_of_the_time_and_holds_up_no_seal() -> None:
+def test_slow_scoring_takes_a_small_share_of_the_time_and_holds_up_no_seal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scorer, "thread_time", itertools.count(step=20.0).__next__)
+
     async def scenario(mesh: Mesh) -> None:
         starts = list[float]()
         sealer = await mesh.join(0, score=score, offload=make_slow_offload(20.0, starts))
@@ -280,7 +288,7 @@ def test_stopping_the_node_ends_its_scoring() -> None:
 
     async def offload(work: Callable[..., Any], *args: Any) -> Any:
         """Like `run_in_thread`, which cannot be used in virtual time, wait for the thread even if canceled."""
-        if work is not score_forever:
+        if not is_scoring(work):
             return work(*args)
         with ThreadPoolExecutor(1) as thread:
             thread.submit(work, *args)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from time import thread_time
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
@@ -34,7 +35,7 @@ MAX_PERIOD_S = 3600.0
 
 REST_RATIO = 9
 FINAL_REST_RATIO = 1
-"""After scoring, a node rests for this many times as long, so scoring takes at most a tenth of one core.
+"""After scoring, a node rests for this many times the CPU time that it took, which is then a tenth of one core.
 
 The rest is shorter once the budget is spent. Only a few late updates follow then, and people wait for the result.
 """
@@ -71,17 +72,15 @@ class Scorer:
         self._score = score
         self._scored_tokens = 0
         self._scored_at_s = context.clock.monotonic_s()  # When this node first saw the point with those tokens.
+        self._last_cpu_s = 0.0
 
     async def run(self) -> None:
         """Add points to the curve until canceled."""
         context = self._context
-        clock = context.clock
         await context.has_started.wait()
         is_failing = False
-        duration_s = 0.0
         while True:
-            await self._wait_for_turn(duration_s)
-            start_s = clock.monotonic_s()
+            await self._wait_for_turn()
             try:
                 with contextlib.suppress(_Stopped):
                     await self._add_point()
@@ -91,11 +90,9 @@ class Scorer:
                     action = "score the model for the validation curve"
                     context.events.emit(Notice.failure(Code.SCORING_FAILED, action, str(error) or "out of memory"))
                 is_failing = True
-            duration_s = clock.monotonic_s() - start_s
-            if is_failing:
-                await clock.sleep(RETRY_S)
+                await context.clock.sleep(RETRY_S)
 
-    async def _wait_for_turn(self, last_duration_s: float) -> None:
+    async def _wait_for_turn(self) -> None:
         """Wait until a point is due, this node has rested, and the sealers before it have had time to add the point."""
         context = self._context
         clock = context.clock
@@ -108,10 +105,10 @@ class Scorer:
                 now_s = clock.monotonic_s()
                 records = self._ledger.records
                 rest_ratio = FINAL_REST_RATIO if records.is_budget_spent else REST_RATIO
-                has_rested = now_s - rest_start_s >= rest_ratio * last_duration_s
+                has_rested = now_s - rest_start_s >= rest_ratio * self._last_cpu_s
                 sealers = records.sealers_in_turn
                 turn = sealers.index(context.identity.id) if context.identity.id in sealers else 0
-                is_own_turn = now_s - due_since_s >= turn * (compute_turn_s(self._ledger) + last_duration_s)
+                is_own_turn = now_s - due_since_s >= turn * (compute_turn_s(self._ledger) + self._last_cpu_s)
                 if has_rested and is_own_turn and not context.catch_up.is_busy:
                     return
                 await clock.sleep(POLL_S)
@@ -134,6 +131,14 @@ class Scorer:
             return True
         return POINTS_PER_BUDGET * records.num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
 
+    def _score_and_time(self, weights: Vector, progress: Progress) -> float:
+        # The elapsed time would also count the waits of a busy machine, and leave a short run with hardly any points.
+        start_s = thread_time()
+        try:
+            return self._score(weights, progress)
+        finally:
+            self._last_cpu_s = thread_time() - start_s
+
     async def _add_point(self) -> None:
         """Score the current model, and pass the signed point to the sealer."""
         context = self._context
@@ -152,7 +157,7 @@ class Scorer:
             return has_other_point or ledger.manifest.body.reset != reset
 
         weights = ledger.materialize(replica.accumulator)
-        loss_nats = float(await context.offload(self._score, weights, _StopCheck(should_stop)))
+        loss_nats = float(await context.offload(self._score_and_time, weights, _StopCheck(should_stop)))
         if not is_valid_loss(loss_nats):
             raise SpikemeshError(f"its loss is {loss_nats:g}, so its training has diverged.")
         identity = context.identity
