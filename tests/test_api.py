@@ -16,7 +16,8 @@ import pytest
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.lm import train
-from spikemesh.lm.train import Trainer, tbptt
+from spikemesh.lm.data import BatchStream
+from spikemesh.lm.train import Trainer
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
@@ -124,14 +125,14 @@ def test_workers_with_the_default_options_read_different_batches(
 ) -> None:
     """That includes the first worker of a run that continues another, and a worker whose folder was wiped."""
     batches: list[bytes] = []
-    sample_batch = tbptt.sample_batch
+    read_batch = BatchStream.read_batch
 
-    def record_batch(*args: Any, **kwargs: Any) -> Any:
-        batch = sample_batch(*args, **kwargs)
-        batches.append(batch.tobytes())
+    def record_batch(stream: BatchStream) -> Any:
+        batch = read_batch(stream)
+        batches.append(batch.tokens.tobytes())
         return batch
 
-    monkeypatch.setattr(tbptt, "sample_batch", record_batch)
+    monkeypatch.setattr(BatchStream, "read_batch", record_batch)
     overrides = {"train.inner_steps": 1, "train.tbptt_sequences": 1}
     created = spikemesh.create(tmp_path / "first", preset="tiny", tokens=TINY_STEP, data=DATA, overrides=overrides)
     with spikemesh.join(created, **OPTIONS) as first:

@@ -86,7 +86,7 @@ def test_sealer_of_a_public_run_needs_main_memory_to_judge_guests(
     """With copies as large as any machine's memory, only a node that judges guests is refused."""
     monkeypatch.setattr(device, "JUDGING_COPIES", 1 << 40)
     (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
-    options = {"data": text, "preset": "tiny", "rounds": 1, "overrides": {"train.inner_steps": 1}}
+    options = {"data": text, "preset": "tiny", "tokens": 1, "overrides": {"train.inner_steps": 1}}
     with spikemesh.join(spikemesh.create(tmp_path / "private", **options), bind="127.0.0.1:0") as run:
         run.wait(HANG_S)
     public = spikemesh.create(tmp_path / "public", public=True, **options)
