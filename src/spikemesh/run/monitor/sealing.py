@@ -13,6 +13,8 @@ from __future__ import annotations
 import contextlib
 from itertools import islice
 
+from msgspec.structs import replace
+
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.monitor.audit import audit
 from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
@@ -60,7 +62,8 @@ class SealingMonitor:
         """
         node = self._node
         manifest = new.manifest.body
-        has_new_sum = manifest.chunks != old.manifest.body.chunks  # A manifest may only add to the validation curve.
+        # A manifest that only adds to the validation curve leaves nothing new to check.
+        has_new_sum = replace(old.manifest.body, signer=manifest.signer, curve=manifest.curve) != manifest
         is_unchecked = has_new_sum and node.ledger.sum_check.num_unchecked == manifest.num_updates
         if manifest.rollback_id != old.manifest.body.rollback_id:  # The admin has acted.
             self._unchecked_signer = b""

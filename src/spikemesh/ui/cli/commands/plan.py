@@ -102,9 +102,9 @@ def plan(
     from spikemesh.lm.planner import Scenario, plan_run
 
     with usage_errors("--set"):
-        overrides = parse_overrides(assignments or ())
+        set_values = parse_overrides(assignments or ())
     with usage_errors("--tokens"):
-        overrides = with_budget(overrides, None if tokens is None else parse_tokens(tokens))
+        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
         configs = load_preset(preset, overrides=overrides)
     scenario = Scenario(
