@@ -19,7 +19,7 @@ from nbformat import NotebookNode
 
 import spikemesh
 from tests.hang import HANG_S, wait_until
-from tests.support.budget import TINY_STEP
+from tests.support.budget import TINY_ROUND, TINY_STEP
 
 pytestmark = pytest.mark.long
 
@@ -64,7 +64,7 @@ def test_notebook_is_valid_has_no_outputs_and_uses_only_the_public_api(path: Pat
 
 
 def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
-    notebook = make_client("train.ipynb", tmp_path, FOLDER="run", PRESET="tiny", ROUNDS=10).execute()
+    notebook = make_client("train.ipynb", tmp_path, FOLDER="run", PRESET="tiny", TOKENS=10 * TINY_ROUND).execute()
 
     run = spikemesh.open(tmp_path / "run")
     printed = get_printed(notebook)

@@ -14,7 +14,9 @@ from spikemesh.run.config.parsing import (
     format_timestamp,
     parse_duration,
     parse_hours,
+    parse_tokens,
 )
+from spikemesh.utils.units import format_tokens
 
 HOUR_S = 3600.0
 MIDNIGHT_S = 20 * 24 * HOUR_S
@@ -90,3 +92,25 @@ def test_malformed_relay_is_quoted_with_its_flaw_unless_it_may_hold_a_secret(tex
     with pytest.raises(ValueError, match="expected") as raised:
         check_relay(text)
     assert phrase in str(raised.value) and "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("value", "num_tokens"),
+    [
+        (7, 7),
+        (1e9, 10**9),
+        ("500k", 500_000),
+        ("10m", 10**7),
+        ("25B", 25 * 10**9),
+        ("1.1T", 11 * 10**11),
+        ("1e3", 1000),
+    ],
+)
+def test_tokens_are_parsed_exactly_and_as_they_are_shown(value: float | str, num_tokens: int) -> None:
+    assert parse_tokens(value) == parse_tokens(format_tokens(num_tokens)) == num_tokens
+
+
+@pytest.mark.parametrize("value", ["", "0", "-1", "1.5", "B", "10GB", "1,5M", "nan", "inf", "1001T", "9" * 30, True])
+def test_invalid_numbers_of_tokens_are_refused(value: str) -> None:
+    with pytest.raises(ValueError, match="number of tokens"):
+        parse_tokens(value)

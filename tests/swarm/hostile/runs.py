@@ -41,7 +41,7 @@ from tests.support.sim.disk import MemoryBucket
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from tests.support.sim.forgery import Forgery
 from tests.swarm.hostile.attacks import agree_with
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from tests.swarm.node.cluster import Cluster, make_budget_genesis, run_in_cluster
 from tests.swarm.transport.memory import MemoryTransport
 
 Backend = Literal["gossip", "bucket"]
@@ -162,7 +162,8 @@ def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *
             if cluster.running[number].done():
                 cluster.running[number].result()
 
-    run_in_cluster(None, main, genesis=replace(GENESIS, max_guest_workers=MAX_GUEST_WORKERS if is_public else 0))
+    genesis = replace(GENESIS, max_guest_workers=MAX_GUEST_WORKERS if is_public else 0)
+    run_in_cluster(None, main, genesis=make_budget_genesis(10**6, genesis))
 
 
 class Attacker:

@@ -36,7 +36,7 @@ from tests.swarm.hostile.runs import (
     make_step,
     run_scenario,
 )
-from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
+from tests.swarm.node.cluster import ROUND_TOKENS, NumpyTrainer, make_virtual_volunteer
 
 GUEST = 20
 HELPFUL = make_step(-0.05, seed=999)
@@ -171,6 +171,15 @@ def test_update_with_a_loss_that_is_not_finite_is_refused(backend: Backend, tmp_
         await (guest := Guest(run, tmp_path, [HELPFUL])).train()
         assert not run.list_guest_updates()
         guest.assert_refused("not finite")
+
+    run_public(scenario, backend)
+
+
+def test_guest_cannot_claim_more_than_a_round(backend: Backend) -> None:
+    async def scenario(run: Run) -> None:
+        attacker = Attacker(run, None)
+        updates = [attacker.sign(key, num_tokens=ROUND_TOKENS + key) for key in (0, 1)]
+        assert [verdict.state for verdict in await attacker.wait_for_verdicts(updates)] == ["accepted", "refused"]
 
     run_public(scenario, backend)
 

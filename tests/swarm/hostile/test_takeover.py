@@ -14,7 +14,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.diloco.rounds.manager import RoundManager
-from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.codec.records import MAX_ROUNDS, MAX_TOKENS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract
@@ -222,14 +222,14 @@ def test_a6_poisoned_delta_changes_nothing(backend: Backend, role: str) -> None:
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a7_false_rounds_do_not_move_a_newcomer(backend: Backend, role: str, tmp_path: Path) -> None:
-    """Five keys outnumber the members, and each claims the last round in two updates."""
+def test_a7_false_claims_do_not_end_the_run(backend: Backend, role: str, tmp_path: Path) -> None:
+    """Five keys outnumber the members, and each claims the last round and the whole budget in two updates."""
 
     async def scenario(attack: Attack) -> None:
         await attack.start()
-        await attack.send([attack.attacker.sign(key, seq, round=MAX_ROUNDS) for key in range(5) for seq in (2, 3)])
+        claims = {"round": MAX_ROUNDS, "num_tokens": MAX_TOKENS}
+        await attack.send([attack.attacker.sign(key, seq, **claims) for key in range(5) for seq in (2, 3)])
         await attack.assert_unharmed()
-        rounds = start_rounds(await attack.run.start(NEWCOMER), tmp_path)
-        assert rounds.num_completed == 0 and not rounds.is_finished
+        assert not start_rounds(await attack.run.start(NEWCOMER), tmp_path).is_finished
 
     run_attack(scenario, backend, role)

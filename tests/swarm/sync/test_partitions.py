@@ -115,6 +115,8 @@ def test_long_branch_that_loses_is_reported_and_its_model_is_kept() -> None:
         assert [collect_statistics(mesh.nodes[number]).num_own_discarded for number in (0, 1)] == [0, num_rounds]
         assert collect_statistics(mesh.nodes[0]).num_discarded == num_rounds
         assert reviews[0].shrinks_updates
+        for node in mesh.nodes.values():  # Each update claims one token, and the discarded ones use no budget.
+            assert node.ledger.records.num_tokens == node.ledger.records.num_visible - num_rounds
 
     run_in_mesh("gossip", scenario)
 

@@ -117,13 +117,15 @@ def test_gossip_and_bucket_sync_soon_after_resume(fake_time: SuspendableTime, tm
 def test_suspend_does_not_skew_throughput() -> None:
     meter = ThroughputMeter()
     for duration_s in (1.0, 1.0, NIGHT_S, 1.0):
-        meter.record_round(num_steps=10, num_tokens=1000, num_bytes=2500, duration_s=duration_s)
+        meter.record_round(num_other_tokens=0, num_tokens=1000, num_bytes=2500, duration_s=duration_s)
     assert meter.tokens_per_s == 1000.0 and meter.bytes_per_s == 2500.0
 
 
 def test_time_left_is_right_after_resuming_near_the_end_of_a_round() -> None:
     meter = ThroughputMeter()
-    meter.record_round(num_steps=0, num_tokens=0, num_bytes=0, duration_s=0.5)
+    meter.record_round(num_other_tokens=0, num_tokens=0, num_bytes=0, duration_s=0.5)
     assert meter.estimate_remaining_s(640) is None
-    meter.record_round(num_steps=2, num_tokens=200, num_bytes=0, duration_s=2.0)
-    assert meter.estimate_remaining_s(640) == 640.0
+    meter.record_round(num_other_tokens=0, num_tokens=200, num_bytes=0, duration_s=2.0)
+    assert meter.estimate_remaining_s(64_000) == 640.0
+    meter.record_round(num_other_tokens=1200, num_tokens=200, num_bytes=0, duration_s=2.0)
+    assert meter.estimate_remaining_s(64_000) == 160.0

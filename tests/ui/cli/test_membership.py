@@ -151,6 +151,18 @@ def test_ban_reaches_a_running_member(tmp_path: Path, run: Run) -> None:
     assert "banned" in run("doctor", alice.path, "--bind", "127.0.0.1:0")[1]
 
 
+def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text: Path, run: Run) -> None:
+    folder = create_tiny_run(tmp_path / "admin", text, rounds=2).path
+
+    def read_budget() -> int:
+        return json.loads(run("admin", "budget", folder, "--json")[1])["budget_tokens"]
+
+    assert run("admin", "budget", folder, "lots")[0] == 2
+    assert run("admin", "budget", folder, "1.5M", "--dry-run")[0] == 0 and read_budget() == 1024
+    assert run("admin", "budget", folder, "1.5M")[0] == 0 and read_budget() == 1_500_000
+    assert "1.5M" in run("admin", "budget", folder)[1] and "1.5M" in run("status", folder)[1]
+
+
 def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run) -> None:
     """The only sealer never runs for longer than a command, and never while another node can reach it."""
     bucket = tmp_path / "bucket"

@@ -1,0 +1,180 @@
+"""Workers share one budget: they train until it is spent, and resume when it no longer is."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.diloco.rounds.progress import ProgressEstimate
+from spikemesh.diloco.rounds.worker import MIN_FRUITLESS_ROUNDS, Worker
+from spikemesh.errors import UpdateWithheld
+from spikemesh.notices import Code
+from spikemesh.swarm.crdt.moderation import BanInvite, SetBudget
+from tests.support.sim.fixtures import make_update, peer_id
+from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
+from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+
+
+async def train_whenever_allowed(worker: Worker) -> None:
+    """Do what a node does with its worker."""
+    while True:
+        await worker.run()
+        await worker.wait_until_unfinished()
+
+
+async def wait_until_done(mesh: Mesh, workers: list[Worker]) -> None:
+    await mesh.wait_until(lambda: all(worker.statistics().state == "done" for worker in workers), timeout_s=600)
+
+
+def test_faster_worker_publishes_more_and_all_stop_together(tmp_path: Path) -> None:
+    """Case D4. The fastest worker used to finish first, and then idled."""
+
+    async def scenario(mesh: Mesh) -> None:
+        async def train(number: int, round_s: float) -> float:
+            await mesh.make_worker(number, tmp_path, round_s=round_s)[0].run()
+            return mesh.clock.monotonic_s()
+
+        for number in range(3):
+            await mesh.join(number)
+        stop_times_s = await asyncio.gather(train(0, 3 * ROUND_S), train(1, ROUND_S), train(2, 3 * ROUND_S))
+        await mesh.settle()
+        records = mesh.nodes[0].ledger.records
+        assert records.counts[peer_id(1)] >= 2.5 * max(records.counts[peer_id(0)], records.counts[peer_id(2)])
+        assert max(stop_times_s) - min(stop_times_s) <= 3 * ROUND_S
+        assert 30 <= records.num_visible <= 32, "only rounds that end at the same moment can exceed the budget"
+
+    run_in_mesh("gossip", scenario, genesis=make_budget_genesis(30))
+
+
+@each_backend
+def test_retracting_a_spammer_returns_the_budget_and_restarts_the_workers(tmp_path: Path, backend: str) -> None:
+    """Case D5. Four keys of one invite end the run with negligible updates, and a ban used to leave it ended."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        worker, trainer = mesh.make_worker(0, tmp_path)
+        training = asyncio.ensure_future(train_whenever_allowed(worker))
+        await mesh.settle(1)
+        spammer = await mesh.join(1)
+        for key in range(1, 5):
+            for seq in range(1, 4):
+                await spammer.publish(*make_update(key, seq, run_id=mesh.run_id, num_tokens=ROUND_TOKENS))
+        await wait_until_done(mesh, [worker])
+        assert len(trainer.updates) < 10
+
+        await mesh.leave(1)
+        await mesh.decide(BanInvite("default", retract=True))
+        await mesh.clock.sleep(12 * ROUND_S)
+        assert worker.statistics().state == "done"
+        assert admin.ledger.records.counts == {admin.id: 10}
+        training.cancel()
+
+    run_in_mesh(backend, scenario, genesis=make_budget_genesis(10))
+
+
+@each_backend
+def test_workers_follow_the_budget_up_and_down(tmp_path: Path, backend: str) -> None:
+    """Case D6. The admin extends a finished run in place, and then ends it early."""
+
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0, is_training=False)
+        await mesh.join(1)
+        worker, trainer = mesh.make_worker(1, tmp_path)
+        training = asyncio.ensure_future(train_whenever_allowed(worker))
+        await wait_until_done(mesh, [worker])
+        assert trainer.progress == pytest.approx([step / 6 for step in range(6)])
+
+        await mesh.decide(SetBudget(100 * ROUND_TOKENS))
+        await mesh.settle(4)
+        assert trainer.progress[6] == pytest.approx(2 / 100) and trainer.num_resets == 0
+        assert worker.statistics().eta_s == pytest.approx(96 * ROUND_S, rel=0.05)
+
+        await mesh.decide(SetBudget(ROUND_TOKENS))
+        await wait_until_done(mesh, [worker])
+        await mesh.settle()
+        assert admin.ledger.records.num_visible <= 6
+        training.cancel()
+
+    run_in_mesh(backend, scenario, genesis=make_budget_genesis(2))
+
+
+@pytest.mark.parametrize(("num_earlier", "num_own"), [(3, 2), (5, 0)])
+def test_late_worker_trains_only_what_is_left(tmp_path: Path, num_earlier: int, num_own: int) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        await mesh.publish(0, num_earlier, num_tokens=ROUND_TOKENS)
+        await mesh.seal()
+        await mesh.join(1)
+        worker, trainer = mesh.make_worker(1, tmp_path)
+        await worker.run()
+        assert len(trainer.updates) == worker.statistics().round == num_own
+        assert all(progress >= num_earlier / 5 for progress in trainer.progress)
+
+    run_in_mesh("gossip", scenario, genesis=make_budget_genesis(5))
+
+
+@each_backend
+def test_update_that_claims_more_than_a_round_is_rejected(backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        await mesh.join(1)
+        await mesh.publish(1, num_tokens=ROUND_TOKENS + 1)
+        await mesh.wait_until(lambda: admin.admission.num_rejected > 0, timeout_s=60)
+        assert admin.ledger.records.num_tokens == 0
+
+    run_in_mesh(backend, scenario, genesis=make_budget_genesis(1))
+
+
+def test_worker_whose_rounds_are_all_withheld_says_that_it_does_not_advance(tmp_path: Path) -> None:
+    def withhold(*_: object) -> Any:
+        raise UpdateWithheld("it is not finite")
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        worker, trainer = mesh.make_worker(0, tmp_path)
+        training = asyncio.ensure_future(worker.run())
+
+        def is_reported() -> bool:
+            return Code.NOT_ADVANCING in {notice.code for notice in worker.statistics().notices}
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(trainer, "compute_update", withhold)
+            await mesh.wait_until(is_reported, timeout_s=600)
+        assert worker.statistics().round == MIN_FRUITLESS_ROUNDS
+        await training
+        assert len(trainer.updates) == 2 and not is_reported()
+
+    run_in_mesh("gossip", scenario, genesis=make_budget_genesis(2))
+
+
+@pytest.mark.parametrize("num_workers", [1, 4])
+def test_progress_of_workers_in_step_grows_evenly_within_their_rounds(num_workers: int) -> None:
+    """The run has only two rounds per worker, and the others' updates arrive three steps late."""
+    round_tokens = 10
+    estimate = ProgressEstimate(round_tokens)
+    estimate.num_workers = num_workers
+    progresses = []
+    for step in range(20):
+        other_tokens = (num_workers - 1) * round_tokens if step >= 13 else 0
+        progresses.append(estimate.update(step + other_tokens, 2 * num_workers * round_tokens))
+        estimate.count_step(1)
+    assert progresses[:11] == pytest.approx([step / 20 for step in range(11)])
+    assert all(0 < later - earlier <= 1.001 / 20 for earlier, later in pairwise(progresses))
+    assert progresses[-1] >= 0.85
+
+
+@given(st.lists(st.tuples(st.integers(0, 200), st.integers(1, 8))))
+def test_progress_leads_the_known_tokens_by_at_most_a_round_per_other_worker(steps: list[tuple[int, int]]) -> None:
+    """The known tokens may also fall, when updates are removed."""
+    estimate = ProgressEstimate(round_tokens=10)
+    for known_tokens, num_workers in steps:
+        estimate.num_workers = num_workers
+        estimate.count_step(3)
+        progress = estimate.update(known_tokens, budget_tokens=95)
+        assert min(1, known_tokens / 100) <= progress <= min(1, (known_tokens + 10 * (num_workers - 1)) / 100)
