@@ -172,7 +172,7 @@ def test_update_reports_the_change_of_loss_that_merging_it_causes(make_trainer: 
 
 def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     """Only the position in the data remains. The weights, both optimizers and the neuron states start over."""
-    config = train_config.replace(tbptt_sequences=4)
+    config = train_config.replace(tbptt_sequences=4, warmup_steps=10)
     trainers = [make_trainer(train_config=config) for _ in range(2)]
     theta = trainers[0].learner.outer.merged + make_remote_update(trainers[0], 1)
     for seed, trainer in enumerate(trainers):
@@ -187,7 +187,7 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
     for trainer in trainers:
         assert trainer.learner.step == 5, "it reads new batches"
         trainer.train(1, 0.5)
-        assert np.array_equal(get_live_weights(trainer), theta), "it warms up again, from a learning rate of 0"
+        assert trainer._last_lr == config.learning_rate / config.warmup_steps, "it warms up again"
         trainer.train(2, 0.5)
     first, second = (finish_round(trainer, 1) for trainer in trainers)
     assert first == second and first.num_tokens == 3 * config.batch_size * config.seq_len

@@ -22,7 +22,7 @@ def test_table_fits_80_columns_and_colors_digests() -> None:
     console.print(render_table(ROWS))
     html = console.export_html(clear=False)
     _, training, offline, fresh, starting = console.export_text().splitlines()
-    assert all(value in training for value in ("worker-1", "training", "12/24", "2.741", "10.4k", "27.8k", "3f9a5b"))
+    assert all(value in training for value in ("worker-1", "training", " 12 ", "2.741", "10.4k", "27.8k", "3f9a5b"))
     assert offline.split() == ["worker-2", "offline"] and starting.split() == ["worker-4", "starting"]
     assert "–" in fresh and "#3f9a5b" in html and "#d41e60" in html
 
@@ -35,5 +35,5 @@ def test_log_has_periodic_lines_and_events() -> None:
         display.update(ROWS)
         now_s += 1
     display.log("worker-2 was restarted")
-    summary = "3 workers · round 12/24 · loss 2.741 bpb"
+    summary = "3 workers · 1M of 2M tokens (50 %) · loss 2.741 bpb"
     assert file.getvalue() == f"[  0:00] {summary}\n[  0:10] {summary}\n[  0:15] worker-2 was restarted\n"

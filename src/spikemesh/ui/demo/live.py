@@ -61,7 +61,7 @@ def show_swarm() -> Iterator[SwarmDisplay]:
 
 def render_table(rows: Sequence[Row]) -> Table:
     """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
-    headers = ("worker", "state", "", "rounds", "loss (bpb)", "tokens/s", "bytes/s", "digest")
+    headers = ("worker", "state", "", "round", "loss (bpb)", "tokens/s", "bytes/s", "digest")
     table = Table(*headers, box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:
