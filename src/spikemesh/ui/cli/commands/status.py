@@ -229,10 +229,10 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         path = quote_path(folder)
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
         export = f"spikemesh export {path} -o model.safetensors"
-        extend = f"\nspikemesh init NEW --from {path}"
         if stats.sealing.is_admin:
-            extend = f"\nspikemesh admin budget {path} TOKENS"
-        yield "next steps", f"{generate}{export}{extend}"
+            yield "next steps", f"{generate}{export}\nspikemesh admin budget {path} TOKENS"
+        else:
+            yield "next steps", f"{generate}{export}\nspikemesh init NEW --from {path}"
 
 
 def _describe_training(worker: WorkerStatistics, unit: LossUnit, *, is_running: bool) -> str:
