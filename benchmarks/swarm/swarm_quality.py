@@ -20,12 +20,13 @@ from typing import Any
 
 from benchmarks.common.report import Report
 from spikemesh.lm.presets import DEFAULT_PRESET
+from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
 
 MAX_LOSS_BPB = 1.52
 MAX_MEAN_LOSS_BPB = 1.486
 """The mean loss of two seeds when the model still read bytes. With tokens, it must be no higher."""
 MAX_WORKER_BYTES = 1_081_344
-"""The training bytes of the busiest worker at commit 3c2b780f. The loss target applies to a run of this length."""
+"""The training bytes of the busiest worker at commit 3c2b780f. The loss target applies to four times as many."""
 
 
 def run_demo(folder: Path, *options: str) -> tuple[dict[str, Any], float]:
@@ -57,9 +58,9 @@ def report_demo(report: Report, name: str, run: dict[str, Any]) -> None:
     report.at_most(f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(volunteers)} volunteers")
     is_default = report.arguments.preset == DEFAULT_PRESET
     worker_bytes = [volunteer["num_bytes"] for volunteer in volunteers]
-    note = f"the busiest volunteer; {sum(worker_bytes):,} in all"
-    max_bytes = MAX_WORKER_BYTES if is_default else None
-    report.at_most(f"{name}.training_bytes", max(worker_bytes), "bytes", target=max_bytes, note=note)
+    note = f"all volunteers, who share one budget; the busiest has {max(worker_bytes):,}"
+    max_bytes = NUM_FIRST_WORKERS * MAX_WORKER_BYTES if is_default else None
+    report.at_most(f"{name}.training_bytes", sum(worker_bytes), "bytes", target=max_bytes, note=note)
     target = MAX_LOSS_BPB * math.log(2) if is_default else 2.0
     report.at_most(f"{name}.loss.merged", merged, nats, target=target, note=f"bigram: {run['bigram_loss_nats']:.3f}")
     for kind, baseline in run["baselines"].items():
