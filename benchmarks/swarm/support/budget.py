@@ -1,11 +1,7 @@
-"""Measure how a swarm shares one budget, and what it costs to extend a finished run.
-
-`python -m benchmarks.swarm.support.budget` prints the figures of both parts.
-"""
+"""Measure how a swarm shares one budget, and what it costs to extend a finished run."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import tempfile
 import threading
@@ -126,22 +122,3 @@ def measure_extension(num_updates: int = 80, seed: int = 0) -> Extension:
         *_, last = emulation.run_swarm(volunteers, config, LATENCY_STEPS)
         losses.append(nats_to_bits(task.compute_loss(last.theta)))
     return Extension(*losses)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("sharing", "extension"), help="run only this part")
-    only = parser.parse_args().only
-    if only != "extension":
-        sharing = measure_sharing()
-        print(f"updates per worker: {sharing.num_updates}, a ratio of {sharing.update_ratio:.2f} (target: 2.5 or more)")
-        print(f"the workers stopped within {sharing.stop_spread_rounds:.2f} rounds of the fastest (target: 1 or less)")
-    if only != "sharing":
-        extension = measure_extension()
-        print(f"bits per byte at the end of the first budget: {extension.finished_bpb:.4f}")
-        print(f"after doubling it: {extension.extended_bpb:.4f}; with it from the start: {extension.planned_bpb:.4f}")
-        print(f"gap: {extension.gap_bpb:+.4f} (target: 0.02 or less)")
-
-
-if __name__ == "__main__":
-    main()

@@ -18,6 +18,7 @@ import gzip
 import io
 import json
 import math
+import os
 from collections.abc import Iterable, Iterator
 from importlib.util import find_spec
 from itertools import chain, islice
@@ -301,6 +302,8 @@ def check_packages(names: Iterable[str]) -> None:
 
 
 def _import_pyarrow(file_kind: str) -> Any:
+    # With an allocator of its own, pyarrow cannot reuse what training has freed, and a worker needs more memory.
+    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
     try:
         import pyarrow
     except ModuleNotFoundError as error:
