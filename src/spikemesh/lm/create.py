@@ -165,7 +165,7 @@ def create_requested_run(
     dataset = inherit_dataset(source) if request.data is None else None
     if corpus is not None:
         on_notice(describe_tokens(TokenizedText(corpus.train_text, model.weights.config.tokenizer)))
-        dataset = dataset or make_run_dataset(corpus)
+        dataset = dataset or make_run_dataset(corpus, num_parameters=model.weights.config.layout.num_parameters)
     create_run_from_model(
         folder,
         model,
@@ -258,7 +258,7 @@ def create_run(
     seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
     require_memory(estimate_init_bytes(config, CALIBRATION_SEQUENCES * seq_len), "initializing this model")
     corpus = data if isinstance(data, Corpus) else Corpus.load(data, min_bytes=_count_sample_bytes(config))
-    dataset = make_run_dataset(corpus, is_standard_library=data is None)
+    dataset = make_run_dataset(corpus, num_parameters=config.layout.num_parameters, is_standard_library=data is None)
     config = add_tokenizer(config, corpus.train_text, progress)
     configs = configs._replace(model=config)
     text = TokenizedText(corpus.train_text, config.tokenizer)

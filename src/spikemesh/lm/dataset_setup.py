@@ -23,9 +23,11 @@ from spikemesh.run.config.node_config import encode_path
 from spikemesh.run.folder import VALIDATION
 from spikemesh.utils.units import format_bytes, format_count
 
-VALIDATION_PASSAGES = 64
 PASSAGE_BYTES = 1024
-"""The validation set is this small so that a sealer can score even a large model on its CPU."""
+MIN_PASSAGES = 16
+MAX_PASSAGES = 64
+MAX_VALIDATION_COST = 1 << 32
+"""A sealer scores on its CPU, so the number of passages times the model's trainable parameters has this limit."""
 
 SMALL_DATASET_BYTES = 100_000
 MAX_LISTED = 5
@@ -46,13 +48,14 @@ class NewDataset(NamedTuple):
     files: Mapping[str, bytes] = {}
 
 
-def make_run_dataset(corpus: Corpus, *, is_standard_library: bool = False) -> NewDataset:
+def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_library: bool = False) -> NewDataset:
     """Choose the validation set among the held-out text of `corpus`, and describe the dataset for a new run."""
+    num_passages = max(MIN_PASSAGES, min(MAX_PASSAGES, MAX_VALIDATION_COST // num_parameters))
     held_out = corpus.held_out_text
-    passages = take_spaced_pieces(held_out, num_pieces=VALIDATION_PASSAGES, piece_bytes=PASSAGE_BYTES)
+    passages = take_spaced_pieces(held_out, num_pieces=num_passages, piece_bytes=PASSAGE_BYTES)
     ends = np.cumsum([len(document) for document in held_out.documents])
     excluded = dict[int, Excluded]()
-    for part in find_spaced_slices(len(held_out), VALIDATION_PASSAGES, PASSAGE_BYTES):
+    for part in find_spaced_slices(len(held_out), num_passages, PASSAGE_BYTES):
         first, last = np.searchsorted(ends, [part.start, part.stop - 1], side="right").tolist()
         for index, document in enumerate(corpus.held_out[first : last + 1], first):
             excluded[index] = Excluded(compute_key(document.text), document.held_out_start, len(document.text))

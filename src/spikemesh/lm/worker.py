@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,6 +45,7 @@ from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
+    from spikemesh.lm.data.stream import Position
     from spikemesh.lm.train import DevicePlan, Trainer
     from spikemesh.lm.worker_data import OpenDataset, WorkerDataset
 
@@ -185,10 +186,11 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
     return Worker(
         node=session.node,
-        loop=partial(run_loop, trainer, thread, niceness=config.nice, dataset=opened),
+        loop=partial(run_loop, trainer, thread, niceness=config.nice, save_position=opened.save_position),
         folder=session.folder.path,
         dataset=statistics,
         get_reader_status=lambda: opened.get_status(trainer.data_wait_s),
+        close=opened.close,
         get_pause_reason=pauses.get_reason,
         loss_unit=session.model.loss_unit,
         check_metrics=check_spike_rate,
@@ -197,13 +199,17 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
 
 async def run_loop(
-    trainer: Trainer, thread: Executor, worker: Worker, *, niceness: int = 0, dataset: OpenDataset | None = None
+    trainer: Trainer,
+    thread: Executor,
+    worker: Worker,
+    *,
+    niceness: int = 0,
+    save_position: Callable[[Position], None] | None = None,
 ) -> None:
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
     learner = trainer.learner
     jobs = JobThread(make_low_priority_thread(niceness))
     hook = StepHook(learner, worker, run_now if learner.mirror is None else jobs.start)
-    save_position = None if dataset is None else dataset.save_position
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
     except BaseException:
@@ -214,8 +220,6 @@ async def run_loop(
         raise
     finally:
         await jobs.close()
-        if dataset is not None and worker.rounds.is_stopping:
-            dataset.close()
 
 
 def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDataset) -> Trainer:

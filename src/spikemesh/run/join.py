@@ -9,6 +9,7 @@ stores and forwards updates.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
@@ -303,7 +304,8 @@ async def _run_tasks(
             group.create_task(session.write_status_forever(worker))
             group.create_task(Recorder(session, worker).run())
             if worker is not None:
-                await _train(session, worker)
+                with contextlib.closing(worker):
+                    await _train(session, worker)
             await asyncio.Event().wait()  # Keep serving peers until canceled.
     except* _TimeLimit:
         duration = session.config.duration

@@ -42,6 +42,9 @@ class Worker(Protocol):
     async def wait_until_unfinished(self) -> None:
         """After `run`, wait until there is something to train again."""
 
+    def close(self) -> None:
+        """End the work in the background. The node will not call `run` again."""
+
     def statistics(self) -> WorkerStatistics:
         """Return the progress of training and its current problems."""
 

@@ -36,6 +36,9 @@ class Clock(Protocol):
     def time_s(self) -> float:
         """Return the Unix time. It is used only for display, because the clocks of different machines disagree."""
 
+    def thread_time_s(self) -> float:
+        """Return the CPU time that the calling thread has used."""
+
     async def sleep(self, duration_s: float) -> None:
         """Sleep for `duration_s`. Time spent in system suspend counts toward the duration."""
 
@@ -51,6 +54,9 @@ class SystemClock:
 
     def time_s(self) -> float:
         return time.time()
+
+    def thread_time_s(self) -> float:
+        return time.thread_time()
 
     async def sleep(self, duration_s: float) -> None:
         end_s = self.boottime_s() + duration_s
@@ -86,6 +92,8 @@ async def run_in_thread(work: Callable[..., Result], /, *args: Any) -> Result:
         while not thread.done():
             with contextlib.suppress(asyncio.CancelledError):  # For example, a timeout follows a peer's abort.
                 await asyncio.wait({thread})
+        if not thread.cancelled():
+            thread.exception()  # Nobody needs it any more, but asyncio would log an exception that was never read.
         raise
 
 

@@ -43,6 +43,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 class VirtualClock:
     """The `Clock` for nodes that run in a `VirtualTimeLoop`."""
 
+    def thread_time_s(self) -> float:
+        return self.monotonic_s()
+
     def monotonic_s(self) -> float:
         return asyncio.get_running_loop().time()
 

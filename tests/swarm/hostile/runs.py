@@ -152,8 +152,10 @@ class Run:
         assert np.array_equal(total, np.concatenate([chunk.values for chunk in node.ledger.replica.accumulator.chunks]))
 
 
-def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, is_public: bool) -> None:
-    """Run `scenario` in virtual time, and check that no node has crashed."""
+def run_scenario(
+    scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, is_public: bool, has_budget: bool = False
+) -> None:
+    """Run `scenario` in virtual time, and check that no node has crashed. A budget changes the run's id."""
 
     async def main(cluster: Cluster) -> None:
         run = Run(cluster, backend)
@@ -163,7 +165,7 @@ def run_scenario(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *
                 cluster.running[number].result()
 
     genesis = replace(GENESIS, max_guest_workers=MAX_GUEST_WORKERS if is_public else 0)
-    run_in_cluster(None, main, genesis=make_budget_genesis(10**6, genesis))
+    run_in_cluster(None, main, genesis=make_budget_genesis(10**6, genesis) if has_budget else genesis)
 
 
 class Attacker:

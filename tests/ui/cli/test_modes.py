@@ -53,7 +53,7 @@ def test_help_lists_the_subcommands(run: Run) -> None:
         "demo plan init join ticket admin status dashboard pause resume config generate eval export merge verify "
         "inspect doctor"
     )
-    assert list_subcommands(run("admin", "--help")[1]) == "invite sealer members log ban retract rollback sync"
+    assert list_subcommands(run("admin", "--help")[1]) == "invite budget sealer members log ban retract rollback sync"
 
 
 def test_join_lists_the_common_options_first(run: Run) -> None:

@@ -87,6 +87,7 @@ class Worker:
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
         get_reader_status: Returns the current state of the dataset's reader.
+        close: Ends whatever the loop keeps running between calls of `run`, such as a download.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
         check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
         loss_unit: How to show the losses that the loop reports.
@@ -102,6 +103,7 @@ class Worker:
         folder: Path,
         dataset: DatasetStatistics | None = None,
         get_reader_status: Callable[[], ReaderStatus] = ReaderStatus,
+        close: Callable[[], None] = lambda: None,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
         check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
@@ -121,6 +123,7 @@ class Worker:
         self._restart_hint = restart_hint
         self._dataset = dataset
         self._get_reader_status = get_reader_status
+        self._close = close
 
     # --- In the node's event loop
 
@@ -151,6 +154,9 @@ class Worker:
             await self._node.admission.wait_for(lambda: not self.rounds.is_finished)
             checking.cancel()
         self._state = "starting"
+
+    def close(self) -> None:
+        self._close()
 
     async def _check_loss_forever(self) -> None:
         while True:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
-from spikemesh.lm.data.listing import DEFAULT_COLUMN, FilePart, Listing
+from spikemesh.lm.data.listing import DEFAULT_COLUMN, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.utils.progress import SILENT, Progress
@@ -24,6 +24,10 @@ VALIDATION_PIECES = 2
 MAX_SAMPLED_PIECE_BYTES = 64 << 20
 MAX_SAMPLED_PIECE_DOCUMENTS = 250_000
 """Only the start of a larger piece goes into a sample."""
+
+MAX_LOCAL_ATTEMPTS = 3
+MAX_DOWNLOAD_ATTEMPTS = 20
+"""These take about five minutes. A sample needs many requests, and must survive a server that often fails."""
 
 GOLDEN_RATIO = (1 + 5**0.5) / 2
 
@@ -58,7 +62,7 @@ class Corpus:
         """List and sample a dataset that the user has named. `list_dataset` and `sample` describe the arguments."""
         progress.begin("listing the dataset", 0)
         listing, skipped = list_dataset(location, column)
-        files = DatasetFiles(listing, Retrier.for_waiting_user(), Permissions.for_own(listing))
+        files = _open_own(listing)
         return cls.sample(files, min_bytes=min_bytes, skipped=skipped, progress=progress)
 
     @classmethod
@@ -103,6 +107,12 @@ class Corpus:
     @property
     def held_out_text(self) -> ConcatenatedText:
         return ConcatenatedText([document.held_out for document in self.held_out])
+
+
+def _open_own(listing: Listing) -> DatasetFiles:
+    """Open a dataset that the user has named, and is waiting for."""
+    max_attempts = MAX_LOCAL_ATTEMPTS if isinstance(listing.origin, Folder) else MAX_DOWNLOAD_ATTEMPTS
+    return DatasetFiles(listing, Retrier(max_attempts), Permissions.for_own(listing))
 
 
 class _Sample(NamedTuple):
@@ -156,7 +166,7 @@ class DocumentStream:
     def __init__(self, location: str | Path, column: str = DEFAULT_COLUMN, progress: Progress = SILENT) -> None:
         progress.begin("scanning the dataset", 0)
         listing, self._unlisted = list_dataset(location, column, for_scoring=True)
-        self._files = DatasetFiles(listing, Retrier.for_waiting_user(), Permissions.for_own(listing))
+        self._files = _open_own(listing)
         self._reader = PieceReader(self._files)
         self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES, 0).num_dataset_bytes
 

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from time import thread_time
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
@@ -133,11 +132,11 @@ class Scorer:
 
     def _score_and_time(self, weights: Vector, progress: Progress) -> float:
         # The elapsed time would also count the waits of a busy machine, and leave a short run with hardly any points.
-        start_s = thread_time()
+        start_s = self._context.clock.thread_time_s()
         try:
             return self._score(weights, progress)
         finally:
-            self._last_cpu_s = thread_time() - start_s
+            self._last_cpu_s = self._context.clock.thread_time_s() - start_s
 
     async def _add_point(self) -> None:
         """Score the current model, and pass the signed point to the sealer."""
