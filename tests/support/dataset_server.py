@@ -16,6 +16,7 @@ REPO = "owner/name"
 COMMIT = "c0ffee" + "0" * 34
 CUT_SHORT = 0
 """As the result of `DatasetServer.fail`, this sends only half of the response."""
+MAINTENANCE_PAGE = 200
 HANG_UP = -1
 """As the result of `DatasetServer.fail`, this closes the connection without a response."""
 
@@ -79,7 +80,9 @@ class _Handler(BaseHTTPRequestHandler):
         resolve_prefix = f"/datasets/{REPO}/resolve/{COMMIT}/"
         if self._failure == HANG_UP:
             return
-        if self._failure:
+        if self._failure == MAINTENANCE_PAGE:
+            self._send(200, b"<html>We will be back soon.</html>", {"Content-Type": "text/html"})
+        elif self._failure:
             self._send(self._failure)
         elif path == f"/api/datasets/{REPO}":
             card = {"configs": server.configs} if server.configs else {}

@@ -203,7 +203,8 @@ class StepHook:
         if not rounds.is_finished:
             self._take_merged_weights()
         if rounds.is_finished:  # The budget may be spent even after a rollback.
-            return Outcome.STOP
+            # The admin may raise the budget after this node has stopped, and the unfinished round then continues.
+            return Outcome.SAVE_AND_STOP if self._learner.round_steps else Outcome.STOP
         if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
             self._estimate.num_workers = rounds.count_workers()
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)

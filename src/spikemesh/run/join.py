@@ -252,7 +252,9 @@ async def _train(session: NodeSession, worker: Worker) -> None:
         await worker.run()
         await asyncio.gather(*(bucket.upload_own() for bucket in node.buckets))
         stats = session.write_status(worker)
-        node.events.emit(describe_finished(stats, session.folder.path))
+        records = node.ledger.records
+        if records.budget_tokens is None or records.is_budget_spent:  # It may have been raised during the upload.
+            node.events.emit(describe_finished(stats, session.folder.path))
         await worker.wait_until_unfinished()
         records = node.ledger.records
         if not records.is_budget_spent:  # A rollback wakes the worker in any case, so that it discards its state.

@@ -23,7 +23,7 @@ from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset, read_run_dataset
 from spikemesh.utils.files.hub import join_locations
 from tests.s3_server import s3_server, use_s3
-from tests.support.dataset_server import COMMIT, CUT_SHORT, REPO, DatasetServer, serve_dataset
+from tests.support.dataset_server import COMMIT, CUT_SHORT, MAINTENANCE_PAGE, REPO, DatasetServer, serve_dataset
 from tests.support.datasets import (
     ENCODERS,
     make_rows,
@@ -212,7 +212,7 @@ def test_nothing_is_lost_if_a_third_of_the_requests_fail(server: DatasetServer, 
     assert not cache.reader.skipped.examples
 
 
-@pytest.mark.parametrize("status", [403, 404, 503])
+@pytest.mark.parametrize("status", [403, 404, 503, MAINTENANCE_PAGE])
 def test_outage_skips_no_file(server: DatasetServer, tmp_path: Path, status: int) -> None:
     server.files = FILES
     retrier = Retrier()
@@ -222,11 +222,27 @@ def test_outage_skips_no_file(server: DatasetServer, tmp_path: Path, status: int
 
     def fail(path: str) -> int | None:
         outages.append(retrier.outage)
-        return status if 3 <= next(numbers) < 40 else None
+        number = next(numbers)
+        return status if 3 <= number < 100 else None
 
     server.fail = fail
     assert read_numbers(cache) == list(range(400))
-    assert str(status) in str(outages[30]) and retrier.outage is None
+    assert outages[90] is not None and retrier.outage is None
+
+
+def test_long_outage_does_not_count_against_a_file(server: DatasetServer, tmp_path: Path) -> None:
+    server.files = FILES
+    cache = open_cache([server.get_url("part-{00..03}.jsonl")], tmp_path, Retrier())
+    server.requests.clear()
+    failures = iter(range(4))
+
+    def fail(path: str) -> int | None:
+        """After the outage, the file that was being read fails a few more times."""
+        is_down = len(server.requests) < 100
+        return 503 if is_down or (path == server.requests[0].path and next(failures, None) is not None) else None
+
+    server.fail = fail
+    assert read_numbers(cache) == list(range(400))
 
 
 @pytest.mark.parametrize("status", [404, 500])

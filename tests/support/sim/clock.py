@@ -44,7 +44,7 @@ class VirtualClock:
     """The `Clock` for nodes that run in a `VirtualTimeLoop`."""
 
     def thread_time_s(self) -> float:
-        return self.monotonic_s()
+        return 0.0  # Work takes no virtual time.
 
     def monotonic_s(self) -> float:
         return asyncio.get_running_loop().time()

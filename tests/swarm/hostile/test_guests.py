@@ -92,7 +92,7 @@ class Guest:
         assert notice.fields["reason"].startswith("refused: ") and reason in notice.fields["reason"]
 
 
-def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend) -> None:
+def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, has_budget: bool = False) -> None:
     """Run `scenario` with a sealer, a member that has trained one round, and a guest's node."""
 
     async def main(run: Run) -> None:
@@ -105,7 +105,7 @@ def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend) -> 
         for node in run.nodes.values():
             run.assert_exact_sum(node)
 
-    run_scenario(main, backend, is_public=True)
+    run_scenario(main, backend, is_public=True, has_budget=has_budget)
 
 
 def measure_loss(run: Run) -> float:
@@ -181,7 +181,7 @@ def test_guest_cannot_claim_more_than_a_round(backend: Backend) -> None:
         updates = [attacker.sign(key, num_tokens=ROUND_TOKENS + key) for key in (0, 1)]
         assert [verdict.state for verdict in await attacker.wait_for_verdicts(updates)] == ["accepted", "refused"]
 
-    run_public(scenario, backend)
+    run_public(scenario, backend, has_budget=True)
 
 
 def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> None:

@@ -103,8 +103,10 @@ def copy_signature(genuine: SignedManifest, forgery: Forgery) -> Forgery:
     return Forgery(SignedManifest(blake3(wire).digest(), forgery.signed.body, wire), forgery.blobs)
 
 
-def run_attack(scenario: Callable[[Attack], Awaitable[None]], backend: Backend, role: str) -> None:
-    run_scenario(lambda run: scenario(Attack(run, role)), backend, is_public=role == "guest")
+def run_attack(
+    scenario: Callable[[Attack], Awaitable[None]], backend: Backend, role: str, *, has_budget: bool = False
+) -> None:
+    run_scenario(lambda run: scenario(Attack(run, role)), backend, is_public=role == "guest", has_budget=has_budget)
 
 
 def start_rounds(node: Node, folder: Path) -> RoundManager:
@@ -232,4 +234,4 @@ def test_a7_false_claims_do_not_end_the_run(backend: Backend, role: str, tmp_pat
         await attack.assert_unharmed()
         assert not start_rounds(await attack.run.start(NEWCOMER), tmp_path).is_finished
 
-    run_attack(scenario, backend, role)
+    run_attack(scenario, backend, role, has_budget=True)

@@ -28,6 +28,7 @@ from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.progress import SILENT, Progress
 from tests.hang import HANG_S
+from tests.support.sim import VirtualClock
 from tests.support.sim.fixtures import GENESIS, make_identity, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
@@ -167,7 +168,8 @@ def make_slow_offload(duration_s: float, starts: list[float]) -> Callable[..., C
 
 
 def test_slow_scoring_takes_a_small_share_of_the_time_and_holds_up_no_seal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scorer, "thread_time", itertools.count(step=20.0).__next__)
+    cpu_times_s = itertools.count(step=20.0)
+    monkeypatch.setattr(VirtualClock, "thread_time_s", lambda _: next(cpu_times_s))
 
     async def scenario(mesh: Mesh) -> None:
         starts = list[float]()

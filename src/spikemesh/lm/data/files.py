@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
 from spikemesh.lm.data.http import Client, FileMissing, Forbidden, PrivateAddress, Unreadable
-from spikemesh.lm.data.listing import HASH_PIN, DataFile, Folder, Hub, Listing, Web
+from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, DataFile, Folder, Hub, Listing, Web
 from spikemesh.utils.files.os_errors import os_errors
 
 Result = TypeVar("Result")
@@ -37,7 +37,7 @@ MAX_INTERACTIVE_ATTEMPTS = 12
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
 MAX_FILE_FAILURES = 16
-"""A file counts as missing once its server has failed this often in a row, which takes about four minutes."""
+"""A file counts as missing once it has failed this often while others could be read, which takes about four minutes."""
 
 DOWNLOAD_BLOCK_BYTES = 1 << 20
 
@@ -212,10 +212,11 @@ class DatasetFiles:
             try:
                 return read()
             except (FileMissing, DataUnavailable) as error:
-                num_failures += 1
-                is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
                 others = random.sample(self.listing.train, min(NUM_PROBES, len(self.listing.train)))
-                if not is_missing or not any(map(self._can_read, others)):
+                is_server_up = any(map(self._can_read, others))
+                num_failures += is_server_up
+                is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
+                if not (is_server_up and is_missing):
                     raise DataUnavailable(error.problem, hint=error.hint) from error
             try:
                 return read()  # An outage may have ended just now. If not, the file is gone.
@@ -254,10 +255,10 @@ class DatasetFiles:
         last = offset + num_bytes - 1
         with self._client.get(url, {"Range": f"bytes={offset}-{last}"}) as response:
             # Every response is checked, because a file may be replaced between two requests.
-            if file.pin and response.headers.get("ETag") != file.pin:
-                raise Unreadable("changed since the run was created: it has another ETag")
+            if ETAG_PIN.fullmatch(file.pin) and response.headers.get("ETag") != file.pin:
+                raise _explain_change(response, "ETag")
             if read_file_size(response) != file.num_bytes:
-                raise Unreadable("changed since the run was created: it has another size")
+                raise _explain_change(response, "size")
             is_whole_file = response.status == HTTPStatus.OK and offset == 0
             if not is_whole_file and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                 raise Unreadable("its server does not send the requested part of it")
@@ -277,9 +278,16 @@ class DatasetFiles:
         """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
         with self._client.get(file.name, {}) as response:
             if read_file_size(response) != file.num_bytes:
-                raise Unreadable("changed since the run was created: it has another size")
+                raise _explain_change(response, "size")
             for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
                 yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
+
+
+def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
+    """Return the error for a response that differs from the pin. A web page may stand for a temporary failure."""
+    if response.headers.get_content_type() == "text/html":
+        return FileMissing("its server sends a web page instead, such as one about maintenance or a login")
+    return Unreadable(f"changed since the run was created: it has another {what}")
 
 
 def _read_hub_token() -> str | None:

@@ -139,7 +139,14 @@ def _check_public(url: str) -> None:
     hint = "If you trust the run's admin with the servers in your network, allow them (--allow-private-addresses)."
     if parts.scheme != "https":
         raise PrivateAddress(f"the dataset is at {parts.netloc}, which does not use HTTPS.", hint=hint)
-    for *_, socket_address in socket.getaddrinfo(parts.hostname, None, type=socket.SOCK_STREAM):
+    try:
+        addresses = socket.getaddrinfo(parts.hostname, None, type=socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        if "https" not in urllib.request.getproxies():
+            raise
+        problem = f"cannot look up {parts.netloc} without your proxy, and so cannot tell whether its address is public."
+        raise DataUnavailable(problem, hint=hint) from error
+    for *_, socket_address in addresses:
         address = ipaddress.ip_address(socket_address[0])
         address = getattr(address, "ipv4_mapped", None) or address
         if not address.is_global:

@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, DataError, InvalidData, StoreCorrupt, TransportError
+from spikemesh.errors import BlobMissing, DataError, InvalidData, MissingPackage, StoreCorrupt, TransportError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import PackedDelta, Verdict, decode_record, sign_record
 from spikemesh.swarm.crdt import Guest, Record, RecordSet, Update
@@ -153,7 +153,7 @@ class GuestValidator:
             # Do not refuse the update. Someone else may have submitted a copy of the guest's record and withheld the
             # delta, and a refusal would be final. The guest will ask again.
             pass
-        except (DataError, InvalidData, BlobMissing, StoreCorrupt) as error:  # The fault is this node's.
+        except (DataError, MissingPackage, InvalidData, BlobMissing, StoreCorrupt) as error:  # This node's fault.
             self._broken_until_s = self._context.clock.monotonic_s() + BROKEN_PAUSE_S
             self._context.events.emit(Notice.failure(Code.GUEST_VALIDATION_FAILED, "validate guests' updates", error))
         finally:

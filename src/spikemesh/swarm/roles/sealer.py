@@ -88,7 +88,11 @@ class Sealer:
         if records.manifest.body.reset != self._own_points_reset:
             return ()
         published_tokens = get_scored_tokens(records.curve)
-        return tuple(point for point in self._own_points if published_tokens < point.num_tokens <= records.num_tokens)
+        points = tuple(point for point in self._own_points if published_tokens < point.num_tokens <= records.num_tokens)
+        # After a partition, another model may have just as many tokens.
+        if points and points[-1].num_tokens == records.num_tokens and points[-1].digest != self._ledger.replica.digest:
+            return points[:-1]
+        return points
 
     def _has_new_points(self) -> bool:
         """Return whether this node has points to publish, and a manifest with them would outrank the current one."""
@@ -230,9 +234,10 @@ def _cut_curve(ledger: Ledger, draft: Manifest) -> Curve:
     if not draft.body.curve:
         return ()
     result = RecordSet(ledger.roster, draft.with_tallies_from(ledger.manifest))
-    if draft.body.reset == ledger.manifest.body.reset:
+    current = ledger.manifest.body
+    if draft.body.reset == current.reset and draft.body.shares == current.shares:
         return result.curve
-    # After a retraction, a point with exactly the remaining tokens is about another model, and must be scored again.
+    # After a retraction or a partition, a point with exactly the remaining tokens may be about another model.
     return tuple(point for point in result.curve if point.num_tokens < result.num_tokens)
 
 
