@@ -304,3 +304,28 @@ def test_stopping_the_node_ends_its_scoring() -> None:
         assert not has_timed_out.is_set()
 
     run(scenario)
+
+
+@pytest.mark.parametrize("sealer", [0, 1])
+def test_last_point_is_about_the_side_that_wins_a_partition(sealer: int) -> None:
+    """Both sides spend the whole budget, so the losing model has just as many tokens as the winning one."""
+    budget = 40
+
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0, score=score if sealer == 0 else None)
+        await mesh.join(1)
+        await mesh.decide(AddSealer(peer_id(1)))
+        await mesh.train(0)
+        await mesh.settle(1)
+        await mesh.leave(1)
+        await mesh.join(1, is_connected=False, score=score if sealer == 1 else None)
+        for number in (0, 1):
+            await mesh.train(number, budget - 1)
+        await mesh.train(1 - sealer, num_tokens=0)  # The side that does not score is larger, and wins.
+        await mesh.wait_until(lambda: budget in list_tokens(mesh.nodes[sealer]), timeout_s=300)
+        await mesh.connect(1)
+        await mesh.settle(2 * budget, timeout_s=300)
+        await wait_for_last_point(mesh)
+        assert mesh.nodes[0].ledger.records.num_tokens == budget
+
+    run(scenario, budget=budget)
