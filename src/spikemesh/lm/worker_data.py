@@ -25,11 +25,11 @@ from spikemesh.errors import DataError, StoreError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_pieces
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.formats import check_packages
-from spikemesh.lm.data.listing import Folder, Listing
+from spikemesh.lm.data.listing import PIECE_BYTES, Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.data.pieces import MAX_CACHE_BYTES, PieceCache
 from spikemesh.lm.data.reader import PieceReader
-from spikemesh.lm.data.stream import Position
+from spikemesh.lm.data.stream import MIX_BYTES, Position
 from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.dataset_setup import describe_corpus, sanitize_name
 from spikemesh.notices import Code, Notice
@@ -50,8 +50,11 @@ HELD_OUT_PASSAGE_BYTES = 8192
 MAX_FINGERPRINT_FILES = 256
 PREFIX_BYTES = 4096
 
-MIN_REPORTED_WAIT_S = 10.0
-"""Decoding the first pieces takes a few seconds, which is not worth a warning."""
+START_BYTES = MIX_BYTES + 2 * PIECE_BYTES
+"""About what a worker downloads before it has read anything: its open pieces, and the next one."""
+
+MIN_REPORTED_WAIT_S = 30.0
+"""Loading the first pieces takes some seconds, which is not worth a warning."""
 
 KEEPS_DATASET = "This node is set to train on that dataset and will not use another."
 DATASET_HINT = "Restore the dataset, or pass a new one (--data)."
@@ -115,7 +118,9 @@ class WorkerDataset:
             files = f"{format_count(len(self.listing.train), 'file')} ({format_bytes(self.listing.num_bytes)})"
             cache = format_bytes(min(MAX_CACHE_BYTES, self.num_bytes))
             lines.append(f"of its {files}, this node downloads only the parts that it trains on")
-            lines.append(f"that is about {format_bytes(download_bytes)} per million tokens, and it keeps up to {cache}")
+            start = format_bytes(min(START_BYTES, self.listing.num_bytes))
+            lines.append(f"that is about {start} to start, and {format_bytes(download_bytes)} per million tokens")
+            lines.append(f"it keeps up to {cache} of text")
         return Notice.info(
             Code.TRAINING_STARTED,
             lines,
@@ -269,8 +274,10 @@ class OpenDataset:
             hint = join_sentences(outage.hint, "The node keeps trying, and trains on what it has.")
             notices.append(Notice.warning(Code.DATASET_UNREACHABLE, text, hint=hint, reason=outage.problem))
         wait_reason = None
-        if wait_s >= MIN_REPORTED_WAIT_S:
+        if wait_s >= MIN_REPORTED_WAIT_S or (wait_s and outage is not None):
             text = "training is paused until more of the dataset has been read"
+            if outage is not None:
+                text += f" ({outage.problem})"
             wait_reason = Notice.warning(Code.PAUSED_FOR_DATA, text)
         num_downloaded_bytes = self._files.num_read_bytes if self._dataset.is_remote else 0
         return ReaderStatus(wait_reason, tuple(notices), num_downloaded_bytes)

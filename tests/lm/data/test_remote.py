@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from spikemesh.errors import DataError, DataUnavailable, InvalidData
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier, Stopped
+from spikemesh.lm.data.files import MAX_INTERACTIVE_CONNECTS, DatasetFiles, Permissions, Retrier, Stopped
 from spikemesh.lm.data.http import Client, FileMissing
 from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing, Origin, Web
 from spikemesh.lm.data.pieces import PieceCache
@@ -280,3 +280,22 @@ def test_stop_ends_an_endless_outage_within_pyarrow(server: DatasetServer, tmp_p
     with pytest.raises(Stopped):
         cache.load(0)
     assert not list(tmp_path.iterdir())
+
+
+def test_web_page_is_not_taken_for_a_dataset(server: DatasetServer) -> None:
+    server.fail = lambda _: MAINTENANCE_PAGE
+    with pytest.raises(DataError, match="web page"):
+        list_dataset(f"{server.get_url('folder/')}#sha256={'0' * 64}")
+
+
+def test_listing_gives_up_early_on_a_server_that_does_not_exist(monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts = count(1)
+
+    def refuse(*_: object, **__: object) -> None:
+        next(attempts)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr("socket.create_connection", refuse)
+    with pytest.raises(DataError, match="connection"):
+        list_dataset("http://127.0.0.1:1/a.txt")
+    assert next(attempts) == 1 + MAX_INTERACTIVE_CONNECTS

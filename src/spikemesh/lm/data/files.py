@@ -19,7 +19,15 @@ from typing import IO, Any, TypeVar
 from urllib.parse import quote
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
-from spikemesh.lm.data.http import Client, FileMissing, Forbidden, PrivateAddress, Unreadable
+from spikemesh.lm.data.http import (
+    CannotConnect,
+    Client,
+    FileMissing,
+    Forbidden,
+    PrivateAddress,
+    Unreadable,
+    is_web_page,
+)
 from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, DataFile, Folder, Hub, Listing, Web
 from spikemesh.utils.files.os_errors import os_errors
 
@@ -29,10 +37,12 @@ FIRST_DELAY_S = 0.25
 MAX_DELAY_S = 30.0
 """The delay before a retry doubles with each failure, between these two."""
 
-MIN_OUTAGE_FAILURES = 6
+MIN_OUTAGE_FAILURES = 5
 """Fewer failures in a row pass within seconds, and are not worth telling the user."""
 MAX_INTERACTIVE_ATTEMPTS = 12
 """These take about two minutes. If a third of all attempts fail, one call in half a million gives up."""
+MAX_INTERACTIVE_CONNECTS = 5
+"""These take a few seconds. Somebody who has mistyped a URL should not have to wait for minutes."""
 
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
@@ -57,17 +67,19 @@ class Retrier:
 
     Attributes:
         max_attempts: After this many failures of one call, the error is raised. None retries for as long as it takes.
+        max_connects: The same for a server that cannot even be connected to.
         outage: The error while a call keeps failing, and None otherwise. Other threads may read it.
     """
 
     max_attempts: int | None = None
+    max_connects: int | None = None
     outage: DataError | None = None
     _is_stopped: threading.Event = field(default_factory=threading.Event)
 
     @classmethod
     def for_waiting_user(cls) -> Retrier:
         """Return a retrier for a command that should fail rather than hang."""
-        return cls(MAX_INTERACTIVE_ATTEMPTS)
+        return cls(MAX_INTERACTIVE_ATTEMPTS, MAX_INTERACTIVE_CONNECTS)
 
     def call(self, function: Callable[[], Result]) -> Result:
         """Return the first result of `function`. Raise `Stopped` once `stop` has been called."""
@@ -80,6 +92,8 @@ class Retrier:
                 except DataUnavailable as error:
                     num_attempts += 1
                     if num_attempts == self.max_attempts:
+                        raise
+                    if num_attempts == self.max_connects and isinstance(error, CannotConnect):
                         raise
                     if num_attempts >= MIN_OUTAGE_FAILURES:
                         self.outage = error
@@ -272,7 +286,7 @@ class DatasetFiles:
             copy.write(block)
             self.num_read_bytes += len(block)
         if f"sha256={digest.hexdigest()}" != file.pin:
-            raise Unreadable("does not have the hash that the run names")
+            raise Unreadable(f"does not have the hash in its URL, but sha256={digest.hexdigest()}")
 
     def _iter_blocks(self, file: DataFile) -> Iterator[bytes]:
         """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
@@ -285,9 +299,13 @@ class DatasetFiles:
 
 def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
     """Return the error for a response that differs from the pin. A web page may stand for a temporary failure."""
-    if response.headers.get_content_type() == "text/html":
+    if is_web_page(response):
         return FileMissing("its server sends a web page instead, such as one about maintenance or a login")
-    return Unreadable(f"changed since the run was created: it has another {what}")
+    hint = (
+        "Even copying a file can change its ETag. Have the file restored on its server, pass a copy of the dataset "
+        "(--data), or ask the admin to continue in a new run with `spikemesh init NEW --from FOLDER --data URL`."
+    )
+    return Unreadable(f"changed since the run was created: it has another {what}", hint=hint)
 
 
 def _read_hub_token() -> str | None:

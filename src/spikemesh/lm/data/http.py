@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import ssl
 import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -29,6 +30,10 @@ TIMEOUT_S = 30.0
 MAX_REDIRECTS = 8
 REDIRECTS = (301, 302, 303, 307, 308)
 TEMPORARY_CLIENT_ERRORS = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+class CannotConnect(DataUnavailable):
+    """A server is unknown, refuses connections or has an untrusted certificate. A wrong URL is a likely cause."""
 
 
 class Unreadable(DataError):
@@ -77,8 +82,7 @@ class Client:
             with self._follow_redirects(url, headers) as response:
                 yield response
         except (OSError, HTTPException) as error:
-            reason = error.reason if isinstance(error, URLError) else error
-            raise DataUnavailable(f"the connection to {urlsplit(url).netloc} failed ({reason})") from error
+            raise _explain_failure(url, error.reason if isinstance(error, URLError) else error) from error
         except UnicodeError:
             raise FileMissing(f"{url!r:.200} leads to an invalid host name") from None
 
@@ -118,10 +122,23 @@ class Client:
         opener = urllib.request.OpenerDirector()
         opener.add_handler(urllib.request.ProxyHandler())
         opener.add_handler(urllib.request.HTTPHandler())
-        opener.add_handler(urllib.request.HTTPSHandler())
+        opener.add_handler(urllib.request.HTTPSHandler(context=ssl.create_default_context()))
         opener.add_handler(urllib.request.HTTPErrorProcessor())
         opener.add_handler(urllib.request.HTTPDefaultErrorHandler())
         return opener
+
+
+def _explain_failure(url: str, reason: object) -> DataUnavailable:
+    problem = f"the connection to {urlsplit(url).netloc} failed ({reason})"
+    if isinstance(reason, ssl.SSLCertVerificationError):
+        return CannotConnect(problem, hint="If the server has its own certificate, name that file in SSL_CERT_FILE.")
+    if isinstance(reason, ConnectionRefusedError | socket.gaierror):
+        return CannotConnect(problem)
+    return DataUnavailable(problem)
+
+
+def is_web_page(response: HTTPResponse) -> bool:
+    return response.headers.get_content_type() == "text/html"
 
 
 def _explain_status(host: str, status: int) -> DataError:

@@ -17,7 +17,7 @@ import msgspec
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
 from spikemesh.lm.data import layout
 from spikemesh.lm.data.files import Retrier, get_hub_url
-from spikemesh.lm.data.http import TEMPORARY_CLIENT_ERRORS
+from spikemesh.lm.data.http import TEMPORARY_CLIENT_ERRORS, CannotConnect
 from spikemesh.lm.data.listing import DataFile, Hub
 from spikemesh.utils.files.hub import DATASET_PREFIX, REPO_ID
 
@@ -91,7 +91,9 @@ def _ask_hub(repo: str) -> tuple[Hub, Any, list[DataFile]]:
         entries = list(api.list_repo_tree(info.id, recursive=True, revision=info.sha, repo_type="dataset"))
     except Exception as error:  # The library's HTTP client, and so the type of its errors, differs between versions.
         status = getattr(getattr(error, "response", None), "status_code", None)
-        if status is None or status >= 500 or status in TEMPORARY_CLIENT_ERRORS:
+        if status is None:
+            raise CannotConnect(f"cannot reach the Hub at {get_hub_url()}: {error}") from error
+        if status >= 500 or status in TEMPORARY_CLIENT_ERRORS:
             raise DataUnavailable(f"cannot reach the Hub at {get_hub_url()}: {error}") from error
         raise DataError(f"the Hub has no dataset {repo} that you may read.", hint="Check its name.") from error
     files = [DataFile(entry.path, size) for entry in entries if (size := getattr(entry, "size", 0))]

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data.files import Retrier, read_file_size
-from spikemesh.lm.data.http import Client, FileTooShort
+from spikemesh.lm.data.http import Client, FileTooShort, is_web_page
 from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
 
 NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
@@ -29,6 +29,9 @@ def pin_urls(patterns: Sequence[str], retrier: Retrier) -> list[DataFile]:
     Raises:
         DataError: If a file is missing, or cannot be pinned.
     """
+    for pattern in patterns:
+        if "#" in pattern and NUMBER_RANGE.search(pattern):
+            raise DataError("a hash belongs to one file, and not to a range.", hint="Name each URL by itself (--data).")
     expanded = (url for pattern in patterns for numbered in _expand_ranges(pattern) for url in _expand_s3(numbered))
     urls = list(islice(expanded, MAX_FILES + 1))
     if len(urls) > MAX_FILES:
@@ -93,6 +96,9 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
     def ask() -> tuple[int | None, str, bool]:
         # A request for one byte also shows whether the server can send parts of files, which a HEAD request does not.
         with client.get(url, {"Range": "bytes=0-0"}) as response:
+            if is_web_page(response) and not url.lower().endswith((".html", ".htm")):
+                hint = "Name the files themselves, with a range such as part-{000..031}.parquet if there are many."
+                raise DataError("it is a web page or a folder", hint=hint)
             has_ranges = response.status == HTTPStatus.PARTIAL_CONTENT
             return read_file_size(response), response.headers.get("ETag", ""), has_ranges
 
@@ -101,8 +107,10 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
     except FileTooShort:
         return DataFile(url, 0)
     except DataError as error:
-        hint = "For numbered files, write a range such as {000..031}." if "*" in url else "Check the URL."
-        raise DataError(f"cannot use {url}: {error.problem}.", hint=hint) from error
+        hint = "Check the URL."
+        if "*" in url or "{" in url:
+            hint = "For numbered files, write a range such as {000..031}. For others, name each URL (--data)."
+        raise DataError(f"cannot use {url}: {error.problem}.", hint=error.hint or hint) from error
     if num_bytes is None:
         raise DataError(f"cannot use {url}: its server does not state its size.", hint="Put it on another server.")
     if given_hash and num_bytes > MAX_HASHED_BYTES:
@@ -114,6 +122,6 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
     if not given_hash and not (has_ranges and ETAG_PIN.fullmatch(etag)):
         raise DataError(
             f"cannot use {url}: its server does not send parts of files with a strong ETag.",
-            hint="Append #sha256=HASH to the URL, or put the file on another server.",
+            hint="Append #sha256=HASH to the URL, with the hash from sha256sum, or put the file on another server.",
         )
     return DataFile(url, num_bytes, given_hash or etag)

@@ -97,4 +97,6 @@ def check_dataset_exists(location: str | Path | None) -> None:
     path = Path(location)
     if not is_remote_dataset(location) and not path.exists():
         hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
-        raise DataError(f"the dataset {path} does not exist. Specify a text file or a folder.{hint}")
+        if re.match(r"\W*https?:/|[\w.-]+(:\d+|\.[a-z]{2,})/", str(location)):
+            hint = " A URL must start with https://, without any quotes before that."
+        raise DataError(f"the dataset {location} does not exist. Specify a text file or a folder.{hint}")

@@ -220,7 +220,12 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if dataset.source == STANDARD_LIBRARY:
         print("the run has no --data, so its workers train on the source code of Python's standard library")
     elif dataset.source is not None:
-        print(escape_name(f"workers will stream {dataset.name}, so they need only a ticket"))
+        command = "spikemesh join TICKET"
+        if saved.allow_private_addresses:
+            command += " --allow-private-addresses"
+        if saved.hub_token_for:
+            command += f" --hub-token-for {saved.hub_token_for}"
+        print(escape_name(f"workers will stream {dataset.name}, and join with: {command}"))
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")
     if request.public:
