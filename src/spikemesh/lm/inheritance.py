@@ -22,7 +22,7 @@ from spikemesh.lm.loading import read_model, read_model_config
 from spikemesh.lm.model import ModelConfig, ModelWeights
 from spikemesh.lm.presets import build_preset, find_closest_preset, flatten_sections, load_preset
 from spikemesh.lm.train import TrainConfig
-from spikemesh.run.config.node_config import decode_dataset
+from spikemesh.run.config.node_config import PERMISSION_OPTIONS, decode_dataset
 from spikemesh.run.create import read_inherited_options
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.points import get_run_folder
@@ -96,7 +96,7 @@ def inherit_options(
         DataError: If `eval_data` cannot be used.
     """
     saved = read_inherited_options(source)
-    dropped = ("data", "column", "allow-private-addresses", "hub-token-for") if has_new_data else ()
+    dropped = ("data", "column", *PERMISSION_OPTIONS) if has_new_data else ()
     options = {name: value for name, value in saved.items() if name not in dropped}
     if column is not None:
         options["column"] = column

@@ -45,6 +45,9 @@ HEADER = """\
 # Lines that start with # show the default value. spikemesh rewrites this file when it changes an option.
 """
 
+PERMISSION_OPTIONS = ("allow-private-addresses", "hub-token-for")
+"""The options that allow more of the run's dataset than a run may ask by itself."""
+
 MAX_KEEP_GB = 1e6
 """A sanity limit, far above the size of any disk."""
 

@@ -14,6 +14,7 @@ import typer
 from spikemesh.errors import require_extras
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
+from spikemesh.run.config.node_config import PERMISSION_OPTIONS, get_changed_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -221,10 +222,9 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
         print("the run has no --data, so its workers train on the source code of Python's standard library")
     elif dataset.source is not None:
         command = "spikemesh join TICKET"
-        if saved.allow_private_addresses:
-            command += " --allow-private-addresses"
-        if saved.hub_token_for:
-            command += f" --hub-token-for {saved.hub_token_for}"
+        for option, value in get_changed_options(saved).items():
+            if option in PERMISSION_OPTIONS:
+                command += f" --{option}" if value is True else f" --{option} {value}"
         print(escape_name(f"workers will stream {dataset.name}, and join with: {command}"))
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")
