@@ -112,6 +112,7 @@ nav:
           - design/rival-resets.md
           - design/partitions.md
           - design/guests.md
+          - Pooling (planned): design/pooling.md
           - design/weighting.md
           - design/buffers.md
           - design/wire-format.md
