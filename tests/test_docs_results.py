@@ -162,6 +162,7 @@ PHRASES = {
     "A newcomer needs {} s": ("membership.long_run:newcomer.join", ".0f"),
     "Of {} random histories, {} break an invariant": ("membership.histories:{histories,failed}", ",.0f"),
     "takes {} times as long as mergekit": ("merge_checkpoints.avx2:in_process.times_mergekit_unwritten.wall", ".1f"),
+    "Doubling a spent budget costs {} bpb": ("open_data.extension:gap", ".3f"),
     "It gains {} nats over one worker": (f"{DEMO}.gain", ".3f"),
     "the swarm's loss is {} times as high": ("swarm_quality:loss_ratio", ".3f"),
     "downloads {} MB before its first step": ("open_data.footprint:first_step.download", "MB"),
