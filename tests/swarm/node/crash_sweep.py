@@ -111,7 +111,7 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
             assert await node.catch_up.adopt(signed, [UPSTREAM])
         # With a new seed, a round that is trained twice yields two different updates.
         trainer = NumpyTrainer(1000 + seed, inner_steps=1)  # Small seeds would repeat a delta of the history.
-        await make_virtual_volunteer(node, trainer, folder, NUM_SEALED + NUM_ROUNDS).run()
+        await make_virtual_volunteer(node, trainer, folder, NUM_ROUNDS).run()
         assert node.admin is not None
         if node.role != "sealer":
             await node.admin.apply(AddSealer(node.id))
