@@ -245,7 +245,8 @@ def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> Non
     asyncio.run(open_and_close(RunFolder(folder)))
     status = json.loads(run("status", folder, "--json")[1])
     assert (status["id"], status["num_updates"]) == (RunFolder(folder).read_node_id().hex(), 0)
-    assert status["worker"]["state"] == "done"
+    assert status["worker"]["round"] > 0, "the figures of the last start are kept"
+    assert status["worker"]["state"] == "starting", "the lost update has returned its tokens to the budget"
     assert "files are damaged" in " ".join(run("status", folder)[1].split())
 
 

@@ -211,7 +211,7 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         loop.train(4)
     status = run("status", folder)[1]
     log = run("admin", "log", folder)[1]
-    assert "round 2, loss 0.25" in status and "held-out loss 0.75" in status and "bpb" not in status + log
+    assert "2 rounds, loss 0.25" in status and "held-out loss 0.75" in status and "bpb" not in status + log
     assert run("admin", "rollback", folder, swarm.run.log()[1].id[:10], "--yes")[0] == 0
     for command in (
         ["generate", folder],

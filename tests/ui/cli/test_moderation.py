@@ -21,6 +21,7 @@ from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.roles.scorer import Scorer
 from spikemesh.swarm.transport import PeerAddress
 from tests.hang import HANG_S, wait_until
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
@@ -42,6 +43,12 @@ def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRu
 @pytest.fixture
 def stopped(template: PoisonedRun, tmp_path: Path) -> PoisonedRun:
     return template.copy(tmp_path / "run")
+
+
+@pytest.fixture(autouse=True)
+def no_scoring(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A running sealer would sign a manifest for each validation point, while these tests compare its manifests."""
+    monkeypatch.setattr(Scorer, "_is_due", lambda _: False)
 
 
 @pytest.fixture(params=["stopped", "running"])

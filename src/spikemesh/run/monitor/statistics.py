@@ -10,17 +10,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from spikemesh.notices import Notice
-from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, nats_to_bits
+
+if TYPE_CHECKING:  # `crdt` imports numpy, which would double the time of `spikemesh status`.
+    from spikemesh.swarm.crdt.curve import Curve
 
 STATUS_NAME = "status.json"
 MAX_LOSSES = 64
