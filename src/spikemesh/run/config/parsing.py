@@ -19,7 +19,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from spikemesh.errors import DataError, TicketError, check_is_list
-from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
 from spikemesh.utils.units import format_tokens
 
 MAX_QUOTED_CHARS = 200
@@ -195,6 +194,9 @@ def check_seed(seed: int) -> int:
 
 def parse_tokens(value: int | float | str) -> int:
     """Parse a run's budget, which is a number of tokens such as `2000`, `500k`, `10M`, `25B`, `1.5T` or `1e9`."""
+    # `crdt` imports numpy, which `spikemesh status` does without.
+    from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
+
     match = re.fullmatch(r"([0-9]{1,20}(?:\.[0-9]{1,20})?(?:e\+?[0-9]{1,2})?)([kmbt]?)", str(value).strip().lower())
     if match is None:
         raise ValueError(f"expected a number of tokens such as 500k, 10M, 25B or 1.5T, got {value!r:.60}")
