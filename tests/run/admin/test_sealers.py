@@ -139,6 +139,8 @@ def test_a_ban_by_the_only_sealer_says_whom_it_may_evict_and_asks(
     add_update(folder, DESKTOP, make_delta(0))
     key = peer_id(DESKTOP).hex()
     with spikemesh.join(tmp_path, train=False) as admin:  # A node that starts later would wait for the peer.
+        # A command waits until the node has started, and a starting node would overwrite the file of peers.
+        assert not admin.ban(key, dry_run=True).unpublished_keys
         invite = require_admin_key(folder.read_genesis()).derive_invite("default")
         proofs = {peer_id(LAPTOP): make_proof(LAPTOP, invite, folder.read_run_id())}
         folder.write_peers((PeerAddress(id=peer_id(LAPTOP)),), proofs)
