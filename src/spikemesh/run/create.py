@@ -24,9 +24,6 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
 
-MAX_GUEST_WORKERS = 4
-"""In a public run, all guests (workers without an invite) together count as at most this many workers."""
-
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""
 
@@ -76,7 +73,7 @@ def write_run_folder(
             admin=admin.id,
             founder=identity.id,
             default_invite=invite.id,
-            max_guest_workers=MAX_GUEST_WORKERS if public else 0,
+            is_public=public,
             init_hash=init_hash,
             init_bytes=store.blobs.size(init_hash),
             **description,

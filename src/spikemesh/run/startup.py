@@ -48,7 +48,7 @@ from spikemesh.swarm.events import EventBus, Listener, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.guest_validator import Validation
+from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
@@ -158,7 +158,7 @@ async def open_node(
                 rng=random.Random(identity.id),
                 invite=folder.read_invite(),
                 admin_key=admin_key,
-                validation=validation,
+                pooling=validation,
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
                 is_training=config.train,
@@ -343,7 +343,7 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
 
 def _make_validation(
     model: ModelFunctions, genesis: Genesis, config: NodeConfig, evaluator: Evaluator | None, trial: Vector | None
-) -> Validation | None:
+) -> PoolingModel | None:
     """Return how the node tests the updates of guests (uninvited workers), or None if the run has none or it cannot.
 
     Args:
@@ -370,7 +370,7 @@ def _make_validation(
             raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
     if evaluator is None:
         return None
-    return Validation(evaluate=evaluator, compute_weight=model.make_weight_rule(genesis))
+    return None
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

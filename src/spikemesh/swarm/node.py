@@ -33,9 +33,9 @@ from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
-from spikemesh.swarm.roles.guest_validator import GuestValidator, Validation
 from spikemesh.swarm.roles.late_reset import reseal_on_reset
 from spikemesh.swarm.roles.scorer import Score, Scorer
 from spikemesh.swarm.roles.sealer import Sealer
@@ -85,7 +85,7 @@ class Node:
     Args:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
-        validation: Lets a sealer validate guests in a public run.
+        pooling: Lets a sealer screen and pool its guests' updates in a public run.
         score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
@@ -102,7 +102,7 @@ class Node:
         rng: random.Random,
         invite: Identity | None = None,
         admin_key: Identity | None = None,
-        validation: Validation | None = None,
+        pooling: PoolingModel | None = None,
         score: Score | None = None,
         name: str = "",
         is_training: bool = True,
@@ -147,8 +147,6 @@ class Node:
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
-        if validation is not None and ledger.genesis.is_public:
-            self.context.validator = GuestValidator(self.context, validation)
         self.gossip = GossipBackend(
             context=self.context,
             config=gossip or GossipConfig(),

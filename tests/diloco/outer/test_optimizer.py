@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer, ParameterVector
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
 from spikemesh.diloco.rounds.saved_state import open_state
 from spikemesh.errors import UpdateWithheld
 from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
 from spikemesh.swarm.codec.checksum import append_checksum
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
 from spikemesh.utils.files import scratch, write_file_atomic
 from tests.support.deltas import decode_delta
 

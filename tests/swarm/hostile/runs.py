@@ -10,6 +10,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
+from spikemesh.swarm.roles.guest_validator import Validation
 
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
@@ -31,7 +32,6 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, Sync
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.guest_validator import Validation
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import Folder

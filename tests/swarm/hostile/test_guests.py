@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 from blake3 import blake3
+from spikemesh.swarm.roles.guest_validator import MAX_QUEUED, TOLERANCE_NATS
 
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.rounds.submission import QUIET_WAIT_S
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
-from spikemesh.swarm.roles.guest_validator import MAX_QUEUED, TOLERANCE_NATS
 from spikemesh.swarm.sync import repair
 from spikemesh.swarm.sync.bucket.backend import BucketConfig
 from tests.support.sealing import get_visible

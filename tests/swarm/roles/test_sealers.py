@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from spikemesh.swarm.roles.guest_validator import Validation
 
 from spikemesh.errors import DataError
 from spikemesh.swarm.codec import compute_run_id
@@ -15,7 +16,6 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.guest_validator import Validation
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import GENESIS, make_update, peer_id

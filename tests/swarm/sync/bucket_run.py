@@ -9,6 +9,7 @@ from typing import Any
 
 from blake3 import blake3
 from msgspec.structs import replace
+from spikemesh.swarm.roles.guest_validator import Validation
 
 from spikemesh.errors import TransportError
 from spikemesh.swarm.clock import run_inline
@@ -16,7 +17,6 @@ from spikemesh.swarm.codec import Verdict
 from spikemesh.swarm.crdt import Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.guest_validator import Validation
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket

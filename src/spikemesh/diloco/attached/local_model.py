@@ -17,12 +17,12 @@ from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached_model import AttachConfig, format_names, unpack_masks
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.mirror import Mirror
-from spikemesh.diloco.outer import LrMultiplier, OuterConfig, OuterOptimizer
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.session import NodeSession
-from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates import LrMultiplier, Vector
 
 
 class AttachedLocalModel(LocalModel):

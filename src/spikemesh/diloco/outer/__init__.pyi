@@ -1,5 +1,5 @@
 from .config import OuterConfig
 from .layout import ParameterVector
-from .optimizer import LrMultiplier, OuterOptimizer
+from .optimizer import OuterOptimizer
 
-__all__ = ["LrMultiplier", "OuterConfig", "OuterOptimizer", "ParameterVector"]
+__all__ = ["OuterConfig", "OuterOptimizer", "ParameterVector"]

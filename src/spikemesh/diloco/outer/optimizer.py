@@ -20,7 +20,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -45,7 +45,7 @@ from spikemesh.swarm.codec import (
     encode_tiles,
     open_delta,
 )
-from spikemesh.utils.coordinates import Vector, is_finite, iter_tiles
+from spikemesh.utils.coordinates import LrMultiplier, Vector, is_finite, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -68,13 +68,6 @@ class MutableVector(Vector, Protocol):
     """A `Vector` whose slices can be assigned, such as a NumPy array or a `ParameterVector`."""
 
     def __setitem__(self, span: slice, values: Floats, /) -> None: ...
-
-
-class LrMultiplier(NamedTuple):
-    """The relative learning rate of the coordinates `span`."""
-
-    span: slice
-    factor: float
 
 
 class OuterOptimizer:

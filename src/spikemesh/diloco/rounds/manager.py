@@ -267,9 +267,7 @@ class RoundManager:
 
     def _estimate_participation(self, activity: Activity) -> Participation:
         node = self._node
-        latest = self.records.get_latest(node.id)
-        # Guests are counted in a few groups, the virtual workers. A guest's own activity is that of its group.
-        own = node.id if latest is None or latest.guest is None else latest.guest.virtual_worker
+        own = node.id
         num_training_peers = sum(peer.is_training for peer in node.find_members())
         return estimate_participation(self._round_starts, activity, own, num_training_peers, is_guest=self._is_guest)
 
@@ -344,7 +342,7 @@ class RoundManager:
 
         def is_from_copy(record: Record) -> bool:
             body = record.body
-            is_own_key = body.signer == self._node.id and body.guest is None
+            is_own_key = body.signer == self._node.id and body.pool is None
             is_new = body.seq >= first_seq and body.time_s > self._start_time_s
             return is_own_key and is_new and record.id not in self._published
 

@@ -7,7 +7,6 @@ have no invite, are grouped into at most `Genesis.max_guest_workers` *virtual wo
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from spikemesh.diloco.outer.result import Participation
@@ -20,10 +19,6 @@ Activity = Mapping[bytes | int, int]
 def count_activity(records: RecordSet) -> Activity:
     """Count the visible updates of each current member and each virtual worker."""
     activity: dict[bytes | int, int] = {key: count for key, count in records.counts.items() if records.is_member(key)}
-    unsealed_guests = (record.body.guest for record in records.unsealed.values())
-    virtual_workers = Counter(records.manifest.tallies.virtual_workers)
-    virtual_workers.update(guest.virtual_worker for guest in unsealed_guests if guest is not None)
-    activity.update(virtual_workers.items())
     return activity
 
 

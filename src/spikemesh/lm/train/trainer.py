@@ -23,7 +23,7 @@ from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.layout import ParameterVector
-from spikemesh.diloco.outer.optimizer import LrMultiplier, OuterOptimizer, State, check_state
+from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, check_state
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
@@ -40,7 +40,7 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from spikemesh.swarm.codec import Tensors
-from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates import LrMultiplier, Vector
 
 MIN_FLOOR_TOPK = 0.25
 """The fraction of the weights that an update must send for `AdamW.floor_head_moments` to be used.

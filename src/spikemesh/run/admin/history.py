@@ -178,7 +178,7 @@ def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
         return "sealer"
     if roster.is_member(key, None if last is None else last.proof):
         return "member"
-    if last is not None and last.guest is not None:
+    if last is not None and last.pool is not None:
         return "guest"
     return "revoked"
 
@@ -232,7 +232,7 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
     loss_source: Literal["worker", "sealer"] | None
     if body.loss_change is None:
         loss_source = None
-    elif body.guest is None:
+    elif body.pool is None:
         loss_source = "worker"
     else:  # The sealer has measured the change when it validated the guest's update.
         loss_source = "sealer"
@@ -241,7 +241,7 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         worker=body.worker.hex(),
         name=body.name,
         invite=_get_invite_name(roster, body),
-        is_guest=body.guest is not None,
+        is_guest=body.pool is not None,
         state=removal or "merged",
         time_s=body.time_s,
         round=body.round,

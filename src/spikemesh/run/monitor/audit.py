@@ -58,7 +58,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
     # A tally is the manifest's summary of one worker's sealed updates.
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
-        is_guest = update.guest is not None
+        is_guest = update.pool is not None
         may_contribute = key not in roster.banned if is_guest else roster.is_member(key, update.proof)
         if may_contribute or not tally.num_updates:
             continue

@@ -28,7 +28,6 @@ from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.swarm.crdt import RecordSet, Replica
-from spikemesh.swarm.roles.guest_validator import MAX_REFUSED_GUESTS
 from spikemesh.utils.files import write_file_atomic
 
 SAMPLE_PERIOD_S = 1.0
@@ -97,7 +96,7 @@ class Recorder:
         if node.context.validator is not None:
             refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
         return MemberList(
-            num_refused=dict((self._refused_before + refused).most_common(MAX_REFUSED_GUESTS)),
+            num_refused=dict((self._refused_before + refused).most_common(256)),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
         )
 

@@ -36,6 +36,7 @@ from spikemesh.swarm.codec.messages import (
     PartHashes,
     PeerInfo,
     Refusal,
+    Rejection,
     Submission,
     Verdict,
     Welcome,

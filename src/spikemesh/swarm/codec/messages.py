@@ -20,6 +20,7 @@ fields.
 from __future__ import annotations
 
 import ipaddress
+from enum import StrEnum
 from typing import Annotated, Literal
 
 import msgspec
@@ -146,6 +147,28 @@ class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
 
     total_bytes: Size
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_PARTS)]
+
+
+class Rejection(StrEnum):
+    """Why a sealer has not used a guest's update. The guest puts this into words, so no sealer's text is shown."""
+
+    BANNED = "banned"
+    ROLLED_BACK = "rolled back"
+    """The run was rolled back after the update's round began."""
+    FINISHED = "finished"
+    """The run's budget is spent."""
+    INVALID = "invalid"
+    """The update is malformed, denser than the run allows, carries buffers or claims more than a round."""
+    EMPTY = "empty"
+    """The update changes almost nothing."""
+    COPY = "copy"
+    """The update repeats an earlier one, or another sealer has just used an update of this key."""
+    LOW_REPUTATION = "low reputation"
+    """The key's recent updates do not lower the loss on the sealer's private data."""
+    NEW_KEY_LIMIT = "new key limit"
+    """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
+    WITHHELD = "withheld"
+    """The whole pool would have raised the loss."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):

@@ -31,7 +31,7 @@ from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
-from spikemesh.swarm.crdt.records import FORMAT, MAX_BUDGET_TOKENS, MAX_COUNTER, Scalar
+from spikemesh.swarm.crdt.records import FORMAT, MAX_BUDGET_TOKENS, MAX_COUNTER, MAX_POOL_ENTRIES, Scalar
 from spikemesh.utils.coordinates import TensorSpec
 
 if TYPE_CHECKING:
@@ -42,13 +42,16 @@ DOMAIN = b"spikemesh/4 record\0"
 
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
-MAX_RECORD_BYTES = 2720
-"""Upper bound on the size of an encoded record, including its signature and 2,048 bytes of version vector."""
+MAX_RECORD_BYTES = 30 << 10
+"""Upper bound on the size of an encoded record. Only a pool can have more than 2,720 bytes."""
+
+MAX_ENTRY_NAME_BYTES = 32
+MAX_ENTRY_UPDATES = 127
+"""The limits on the name and the number of updates of one guest in a pool."""
 
 MAX_LABEL_CHARS = 32
 """Maximum length of the name of a node or an invite."""
 
-GUEST_WORKERS_LIMIT = 1024
 MAX_ROUNDS = 1 << 20
 MAX_TOKENS = 1 << 38
 """The most tokens of one update. The total of the longest possible history then fits in MessagePack's 64 bits."""
@@ -199,9 +202,7 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from _check_length("run_id", body.run_id, HASH_BYTES)
     yield from _check_length("signer", body.signer, ID_BYTES)
     yield from check_proof(body.proof)
-    if body.guest is not None:
-        yield from _check_length("guest", body.guest.key, ID_BYTES)
-        yield from check_range("virtual worker", body.guest.virtual_worker, 0, GUEST_WORKERS_LIMIT - 1)
+    yield from _find_pool_problems(body)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
     yield from _check_length("delta_hash", body.delta_hash, HASH_BYTES)
@@ -214,14 +215,33 @@ def _find_body_problems(body: Update) -> Iterator[str]:
         if remainder or num_entries > MAX_WORKERS:
             yield f"a version vector must have at most {MAX_WORKERS} entries of {VECTOR_ENTRY.size} bytes"
         yield from check_range("seq", body.seq, 1, MAX_SEQ)  # The others' vectors must be able to list it.
-        if body.guest is not None:
-            yield "a guest's update must not have a version vector"
     yield from check_range("num_tokens", body.num_tokens, 0, MAX_TOKENS)
     yield from check_range("step", body.step, 0, MAX_COUNTER)
     yield from check_range("time_s", body.time_s, 0, MAX_COUNTER)
     yield from check_range("length of the name", len(body.name), 0, MAX_LABEL_CHARS)
     if body.loss_change is not None and not math.isfinite(body.loss_change):
         yield f"loss_change must be finite, got {body.loss_change}"
+
+
+def _find_pool_problems(body: Update) -> Iterator[str]:
+    if body.pool is None:
+        return
+    yield from check_range("number of a pool's entries", len(body.pool), 1, MAX_POOL_ENTRIES)
+    if not is_strictly_ascending([entry.key for entry in body.pool]):
+        yield "the keys of a pool must be strictly ascending"
+    if body.proof is not None:
+        yield "a pool must not have a proof, because only a sealer may sign it"
+    if body.num_tokens != sum(entry.num_tokens for entry in body.pool):
+        yield "the tokens of a pool must be the total of its entries"
+    for entry in body.pool:
+        yield from _check_length("a guest's key", entry.key, ID_BYTES)
+        yield from check_range("a guest's seq", entry.seq, 1, MAX_COUNTER)
+        yield from check_range("a guest's round", entry.round, 1, MAX_ROUNDS)
+        yield from check_range("a guest's num_updates", entry.num_updates, 0, MAX_ENTRY_UPDATES)
+        yield from check_range("a guest's num_tokens", entry.num_tokens, 0, MAX_TOKENS if entry.num_updates else 0)
+        yield from check_range("size of a guest's name", len(entry.name.encode()), 0, MAX_ENTRY_NAME_BYTES)
+        if not math.isfinite(entry.reputation):
+            yield f"a guest's reputation must be finite, got {entry.reputation}"
 
 
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
@@ -231,7 +251,6 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _check_length("founder", genesis.founder, ID_BYTES)
     yield from _check_length("default_invite", genesis.default_invite, ID_BYTES)
     yield from _check_length("init_hash", genesis.init_hash, HASH_BYTES)
-    yield from check_range("max_guest_workers", genesis.max_guest_workers, 0, GUEST_WORKERS_LIMIT)
     yield from check_range("init_bytes", genesis.init_bytes, 1, MAX_BLOB_BYTES)
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from check_range("length of the architecture's name", len(genesis.architecture), 0, MAX_NAME_CHARS)

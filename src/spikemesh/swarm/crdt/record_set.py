@@ -143,7 +143,7 @@ class RecordSet:
         # It must count once, and all nodes must pick the same record, so they pick the one with the lowest id.
         lowest_ids: dict[bytes, bytes] = {}
         for record in self.tail.values():
-            if record.body.guest is not None:
+            if record.body.pool is not None:
                 delta_hash = record.body.delta_hash
                 lowest_ids[delta_hash] = min(record.id, lowest_ids.get(delta_hash, record.id))
         ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
@@ -152,7 +152,7 @@ class RecordSet:
         return {
             record.id: record.with_share(shares.get(record.id, FULL_SHARE))
             for record in ordered
-            if record.body.guest is None or record.id == lowest_ids[record.body.delta_hash]
+            if record.body.pool is None or record.id == lowest_ids[record.body.delta_hash]
         }
 
     @cached_property
@@ -261,7 +261,7 @@ class RecordSet:
     def is_member(self, key: bytes) -> bool:
         """Return whether the records show that `key` is a member: by a decision, or by its latest update's invite."""
         latest = self.get_latest(key)
-        if latest is None or latest.guest is not None:  # No update shows an invite of `key`.
+        if latest is None or latest.pool is not None:  # No update shows an invite of `key`.
             return self.roster.is_member(key, None)
         return self.roster.is_member(key, latest.proof)
 

@@ -2,7 +2,7 @@
 
 The model is the initial weights plus the *accumulator*, which is the integer sum of the updates' weighted deltas.
 Members are admitted by *invites*, which are key pairs that the admin hands out. In a public run, a *guest* without an
-invite may submit an update too, which counts once a sealer has tested and signed it.
+invite submits its updates to a sealer, which adds up those of many guests and signs the sum as one update, a *pool*.
 
 This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
 """
@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 import msgspec
+from blake3 import blake3
 
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 
@@ -27,6 +28,9 @@ MAX_COUNTER = 1 << 48
 
 MAX_BUDGET_TOKENS = 10**15
 """The largest budget. JavaScript and Prometheus can still represent it exactly."""
+
+MAX_POOL_ENTRIES = 256
+"""The most guests that one pool lists."""
 
 Scalar = bool | int | float | str
 
@@ -63,7 +67,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         admin: Public key that signs the run's decisions, which state who may contribute and who may seal.
         founder: Public key of the run's first node, which is also its first sealer.
         default_invite: Public key of the run's first invite.
-        max_guest_workers: In a public run, the number of workers that all guests together count as. 0 in a private run.
+        is_public: Whether nodes without an invite may submit updates, as guests.
         architecture: Names the code that can run the model. A node stores and merges the weights of any architecture.
         dataset: Describes the data to train on and the validation set, in a format that belongs to `architecture`.
         budget_tokens: The number of tokens that all workers together train on, until the admin decides otherwise. None
@@ -89,7 +93,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     admin: bytes
     founder: bytes
     default_invite: bytes
-    max_guest_workers: int = 0
+    is_public: bool = False
     architecture: str = ""
     dataset: bytes = b""
     budget_tokens: int | None = None
@@ -106,20 +110,20 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     fixed_point_exponent: int = -26
 
     @property
-    def is_public(self) -> bool:
-        """Whether nodes without an invite may submit updates, as guests."""
-        return self.max_guest_workers > 0
-
-    @property
     def num_coordinates(self) -> int:
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def find_excess_claim(self, update: Update) -> str | None:
         """Return why an update claims more tokens than it may, or None. Otherwise one update could spend the budget."""
-        if self.round_tokens is None or update.num_tokens <= self.round_tokens:
+        if self.round_tokens is None:
             return None
-        return f"the update claims {update.num_tokens} tokens, but a round of this run has {self.round_tokens}"
+        for entry in update.pool or ():
+            if entry.num_tokens > entry.num_updates * self.round_tokens:
+                return f"the pool claims {entry.num_tokens} tokens for only {entry.num_updates} rounds"
+        if update.pool is None and update.num_tokens > self.round_tokens:
+            return f"the update claims {update.num_tokens} tokens, but a round of this run has {self.round_tokens}"
+        return None
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -129,15 +133,34 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     signature: bytes
 
 
-class Guest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The public key of the guest who trained an update, and the virtual worker that the update counts toward.
+class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+    """What one guest has contributed to a pool, and what the sealer thinks of that guest.
 
-    Anyone can make up any number of guest keys. All guests together therefore count as only `Genesis.max_guest_workers`
-    *virtual workers*, which are numbered from 0.
+    Attributes:
+        key: The guest's public key.
+        seq: The sequence number of the guest's newest update that the sealer has judged.
+        round: The round that produced that update.
+        num_updates: How many of the guest's updates the pool contains. If it is 0, the entry only reports that the
+            guest is no longer established.
+        num_tokens: The number of tokens in those updates.
+        name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
+        reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
+        is_established: Whether the guest has earned enough reputation to be free of the limits on new keys.
     """
 
     key: bytes
-    virtual_worker: int
+    seq: int
+    round: int
+    num_updates: int
+    num_tokens: int
+    name: str = ""
+    reputation: float = 0.0
+    is_established: bool = False
+
+
+def derive_pool_key(sealer: bytes) -> bytes:
+    """Return the key under which the pools of a sealer count as one worker, apart from the sealer's own training."""
+    return blake3(b"spikemesh pools\0" + sealer).digest()
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -149,7 +172,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         run_id: Hash of the run's genesis.
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
-        guest: Set if the signer is a sealer that has validated this update on behalf of a guest.
+        pool: Set if the signer is a sealer and the delta is the sum of its guests' updates. It lists them by ascending
+            key. `seq` and `round` then count the sealer's pools, and `num_tokens` is the total of the entries.
         rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
             unsealed update with an outdated one was trained on discarded weights, and does not count.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
@@ -159,7 +183,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         round: The round that produced the delta, among those of the node that trained it, counted from 1.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         version_vector: For each other worker, the sequence number of the newest update that the signer had received, as
-            encoded by `branches.encode_version_vector`. An update without one, such as a guest's, is on no branch.
+            encoded by `branches.encode_version_vector`. An update without one is on no branch.
         num_tokens: Number of tokens that the round trained on. They count toward the run's budget.
         step: The number of optimizer steps that the worker had taken in all, which faster workers may wait for.
         time_s: Unix time of signing, by the signer's clock.
@@ -171,7 +195,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     run_id: bytes
     signer: bytes
     proof: Proof | None = None
-    guest: Guest | None = None
+    pool: tuple[PoolEntry, ...] | None = None
     rollback_id: int = 0
     weight: int
     delta_hash: bytes
@@ -189,8 +213,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
 
     @property
     def worker(self) -> bytes:
-        """The key of the node that trained the update."""
-        return self.signer if self.guest is None else self.guest.key
+        """The key of the node that trained the update, or for a pool the key that `derive_pool_key` gives."""
+        return self.signer if self.pool is None else derive_pool_key(self.signer)
 
 
 @dataclass(frozen=True, slots=True)

@@ -121,7 +121,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Return whether this decision bans an update's worker, revokes its invite, or removes the guest's sealer."""
         if update.worker in self.banned or update.signer in self.banned:
             return True
-        if update.guest is not None:
+        if update.pool is not None:
             return self.reset is not None and update.signer in self.reset.removed_sealers
         invite = None if update.proof is None else update.proof.invite
         return any(
@@ -220,10 +220,7 @@ class Roster:
     def admits(self, record: Record) -> bool:
         """Return whether the signer of an unsealed update, and its guest if it has one, may contribute."""
         body = record.body
-        if body.guest is None:
-            is_admitted = self.is_member(body.signer, body.proof)
-        else:
-            is_admitted = body.signer in self.sealers and body.guest.key not in self.banned
+        is_admitted = self.is_member(body.signer, body.proof) if body.pool is None else body.signer in self.sealers
         return is_admitted or self.exempts(record.id, body)
 
     def exempts(self, record_id: bytes, update: Update) -> bool:

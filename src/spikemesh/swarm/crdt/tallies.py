@@ -184,9 +184,6 @@ class _Editor:
         elif entry.record.share < FULL_SHARE:
             tally.num_averaged += sign
         tally.num_tokens += sign * body.num_tokens
-        if body.guest is not None:
-            tally.guest_loss_change += sign * (body.loss_change or 0.0)
-            self._virtual_workers[body.guest.virtual_worker] += sign
 
 
 def _set_latest(tally: Tally, entry: Entry) -> None:

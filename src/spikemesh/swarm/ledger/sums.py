@@ -56,7 +56,7 @@ class StoredSums:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         delta = self._read_delta(blob)
         # A delta may also carry *buffers*, such as BatchNorm statistics. A sealer's test of a guest would miss them.
-        if delta.buffers and update.guest is not None:
+        if delta.buffers and update.pool is not None:
             raise InvalidData("a guest's update must not carry buffers")
         decode_buffers(delta.buffers, self._buffer_specs)
         return delta

@@ -16,7 +16,7 @@ from spikemesh.utils.coordinates.table import (
     TensorSpec,
     get_initial_shapes,
 )
-from spikemesh.utils.coordinates.vector import TILE_COORDINATES, Vector, is_finite, iter_tiles
+from spikemesh.utils.coordinates.vector import TILE_COORDINATES, LrMultiplier, Vector, is_finite, iter_tiles
 
 __all__ = [
     "BUFFER_PREFIX",
@@ -25,6 +25,7 @@ __all__ = [
     "MASK_PREFIX",
     "TILE_COORDINATES",
     "BufferSpec",
+    "LrMultiplier",
     "TensorSpec",
     "Vector",
     "compute_chunk_sizes",

@@ -6,7 +6,7 @@ A *coordinate* is an index into the vector, and a *tile* is a slice of about a m
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -28,6 +28,13 @@ class Vector(Protocol):
     @property
     def shape(self) -> tuple[int, ...]: ...
     def __getitem__(self, span: slice, /) -> npt.NDArray[Any]: ...
+
+
+class LrMultiplier(NamedTuple):
+    """The relative learning rate of the coordinates `span`."""
+
+    span: slice
+    factor: float
 
 
 def iter_tiles(num_coordinates: int) -> Iterator[slice]:
