@@ -10,21 +10,28 @@ from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import moderation
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.crdt.records import Guest
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, make_proof, make_update, peer_id
+from tests.support.sim.fixtures import (
+    GENESIS,
+    NUM_COORDINATES,
+    RUN_ID,
+    make_pool_update,
+    make_proof,
+    make_update,
+    peer_id,
+)
 
 MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 """The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""
 
 RECORDS = (
     make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
-    make_update(0, 1, invite=None, guest=Guest(peer_id(9), 3))[0],
+    make_pool_update(0, 1, [peer_id(8), peer_id(9)])[0],
     *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
-INITIAL = crdt.RecordSet.initial(GENESIS, RUN_ID)
+INITIAL = crdt.RecordSet.initial(replace(GENESIS, is_public=True), RUN_ID)
 REPLICA = crdt.Replica(INITIAL.insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
 RUN = moderation.decide(INITIAL.insert(HISTORY), moderation.AddSealer(peer_id(1))).records
 """A run with two sealers, and with `HISTORY` in its tail."""

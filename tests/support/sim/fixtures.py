@@ -5,6 +5,7 @@ Each node is identified by an index, from which its key pair is derived.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
-from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, Proof, Record, Update
+from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, PoolEntry, Proof, Record, Update
 from spikemesh.swarm.identity import Identity
 from spikemesh.utils.coordinates import TensorSpec
 from tests.support.deltas import select_top_k
@@ -99,3 +100,22 @@ def make_update(
         **defaults | fields,
     )
     return sign_record(body, make_identity(signer).private_key), data
+
+
+def make_entry(key: bytes, seq: int = 1, num_updates: int = 1, **fields: Any) -> PoolEntry:
+    """Return a guest's entry in a pool, with one token per update. `fields` sets other fields of `PoolEntry`."""
+    defaults: dict[str, Any] = {"round": seq, "num_tokens": num_updates}
+    return PoolEntry(key=key, seq=seq, num_updates=num_updates, **defaults | fields)
+
+
+def describe_pool(guests: Iterable[bytes | PoolEntry], seq: int = 1) -> dict[str, Any]:
+    """Return the fields that make an `Update` a pool. A key in `guests` stands for `make_entry(key, seq)`."""
+    entries = [guest if isinstance(guest, PoolEntry) else make_entry(guest, seq) for guest in guests]
+    entries.sort(key=lambda entry: entry.key)
+    return {"pool": tuple(entries), "num_tokens": sum(entry.num_tokens for entry in entries)}
+
+
+def make_pool_update(sealer: int, seq: int, guests: Iterable[bytes | PoolEntry], **fields: Any) -> tuple[Record, bytes]:
+    """Return a signed pool and its delta. It counts only in a public run, so pass that run's `run_id` in `fields`."""
+    defaults = {"delta": make_delta(sealer * 1000 + seq + 500_000_000), "invite": None, **describe_pool(guests, seq)}
+    return make_update(sealer, seq, **defaults | fields)

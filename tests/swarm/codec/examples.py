@@ -40,11 +40,11 @@ from spikemesh.swarm.crdt import (
     BlobRef,
     DecisionBody,
     Genesis,
-    Guest,
     History,
     Invite,
     LocalTensor,
     ManifestBody,
+    PoolEntry,
     Removal,
     ResetRef,
     Roster,
@@ -75,7 +75,7 @@ GENESIS = Genesis(
     admin=ADMIN,
     founder=AUTHOR,
     default_invite=INVITE,
-    max_guest_workers=2,
+    is_public=True,
     budget_tokens=25_000_000_000,
     round_tokens=20_480,
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
@@ -106,9 +106,22 @@ BODY = Update(
     name="Ada",
 )
 UPDATE = sign_record(BODY, KEY)
-GUEST_UPDATE = sign_record(replace(BODY, proof=None, guest=Guest(b"\x03" * 32, 1), loss_change=-0.25), KEY)
+ENTRIES = (
+    PoolEntry(
+        key=b"\x03" * 32,
+        seq=7,
+        round=6,
+        num_updates=2,
+        num_tokens=40_960,
+        name="Bo",
+        reputation=1.5,
+        is_established=True,
+    ),
+    PoolEntry(key=b"\x04" * 32, seq=9, round=9, num_updates=0, num_tokens=0, reputation=-0.25),
+)
+POOL = sign_record(replace(BODY, proof=None, pool=ENTRIES, weight=4096, num_tokens=40_960, loss_change=-0.25), KEY)
 
-HISTORY = (UPDATE, GUEST_UPDATE)
+HISTORY = (UPDATE, POOL)
 PAGE = pack_records(HISTORY)
 REMOVALS = (Removal(1, 2, "retracted"),)
 
@@ -133,7 +146,7 @@ RESET_DECISION = sign_decision(
             removals_hash=hash_removals(REMOVALS),
             history_hash=History(HISTORY).hash_prefix(len(HISTORY)),
             removed_sealers=(b"\x01" * 32,),
-            removed_sample=(GUEST_UPDATE.id,),
+            removed_sample=(POOL.id,),
         ),
         budget=Budget(1, 50_000_000_000),
     ),

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt import (
     FIXED_POINT_BITS,
     Decision,
-    Guest,
     History,
     Manifest,
     ManifestBody,
+    PoolEntry,
     Proof,
     Record,
     RecordSet,
     SignedManifest,
     Update,
+    derive_pool_key,
 )
 from spikemesh.swarm.crdt.moderation import Action, Draft, decide
 from spikemesh.swarm.crdt.sealing import seal
 from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, RUN_ID
+from tests.support.sim.fixtures import GENESIS, RUN_ID, describe_pool
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 NO_SIGNATURE = bytes(64)
-START = RecordSet.initial(GENESIS, RUN_ID)
+START = RecordSet.initial(replace(GENESIS, is_public=True), RUN_ID)
 
 FOUNDER = GENESIS.founder
 ADA = b"ada".ljust(32)
@@ -52,19 +54,18 @@ Step = Record | Action | Seal
 
 def make_record(signer: bytes, seq: int = 1, invite: bytes | None = DEFAULT, **fields: Any) -> Record:
     """Return an update. `fields` sets other fields of its `Update`."""
-    defaults: dict[str, Any] = {"weight": 1, "delta_hash": blake3(signer + b"%d" % seq).digest()}
+    delta_hash = blake3(signer + b"%d" % seq).digest()
+    defaults: dict[str, Any] = {"weight": 1, "delta_hash": delta_hash, "round": 1, "num_tokens": 1}
     proof = None if invite is None else Proof(invite, b"")
-    body = Update(
-        run_id=RUN_ID, signer=signer, proof=proof, seq=seq, round=1, delta_bytes=1, num_tokens=1, **defaults | fields
-    )
+    body = Update(run_id=RUN_ID, signer=signer, proof=proof, seq=seq, delta_bytes=1, **defaults | fields)
     wire = NO_SIGNATURE + encode(body)
     return Record(blake3(wire).digest(), body, wire)
 
 
-def make_guest_record(sealer: bytes, guest: bytes, seq: int = 1, **fields: Any) -> Record:
-    """Return an update that `sealer` has accepted. Its delta depends only on `guest` and `seq`."""
-    delta_hash = blake3(guest + b"%d" % seq).digest()
-    return make_record(sealer, seq, None, guest=Guest(guest, 0), **{"delta_hash": delta_hash, **fields})
+def make_pool(sealer: bytes, guests: Iterable[bytes | PoolEntry], seq: int = 1, **fields: Any) -> Record:
+    """Return the pool number `seq` of `sealer`. A key in `guests` stands for one update with one token."""
+    delta_hash = blake3(derive_pool_key(sealer) + b"%d" % seq).digest()
+    return make_record(sealer, seq, None, **{"delta_hash": delta_hash, **describe_pool(guests, seq), **fields})
 
 
 def make_manifest(body: ManifestBody, history: History) -> Manifest:

@@ -31,7 +31,7 @@ from weakref import ref
 from blake3 import blake3
 
 from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.diloco.rounds.participation import Activity, count_activity, estimate_participation
+from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.diloco.rounds.submission import submit_until_decided
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
@@ -267,9 +267,14 @@ class RoundManager:
 
     def _estimate_participation(self, activity: Activity) -> Participation:
         node = self._node
-        own = node.id
-        num_training_peers = sum(peer.is_training for peer in node.find_members())
-        return estimate_participation(self._round_starts, activity, own, num_training_peers, is_guest=self._is_guest)
+        num_members = sum(peer.is_training for peer in node.find_members())
+        num_guests = 0
+        if node.role == "guest":  # Anybody can claim to train, so only a guest lets that lower its weight.
+            num_guests = sum(peer.is_training for peer in node.peers.reachable()) - num_members
+        guests = classify_guests(self._ledger.records)
+        return estimate_participation(
+            self._round_starts, activity, node.id, num_members, guests=guests, num_training_guests=num_guests
+        )
 
     async def publish(self, result: RoundResult) -> None:
         """Sign the round's update, and publish or submit it. Call `save_next_state` first."""

@@ -1,53 +1,101 @@
-"""Estimate a run's number of active workers, from data that only members can influence.
+"""Estimate a run's number of active workers, from the updates that count.
 
 `RoundManager` does this at the end of each round, because an update's weight falls with the number of workers. Anybody
-can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member. Guests, which
-have no invite, are grouped into at most `Genesis.max_guest_workers` *virtual workers*, each of which counts once.
+can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if a sealer
+has used its update in a pool. See docs/design/weighting.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
+from typing import NamedTuple
 
 from spikemesh.diloco.outer.result import Participation
 from spikemesh.swarm.crdt import RecordSet
 
-Activity = Mapping[bytes | int, int]
-"""The number of updates in the model from each member (by key) and from each virtual worker (by number)."""
+MIN_COUNTED_NEW_GUESTS = 16
+"""Guests who are not established count as at most this many workers, or as many as all other workers if that is more.
+
+A sealer limits their part of its pools only once enough guests are established. Until then, a flood of new keys whose
+noise passes screening by chance could shrink the members' updates to nothing.
+"""
+
+Activity = Mapping[bytes, int]
+"""The number of updates in the model from each member and each guest, by key."""
+
+
+class Guests(NamedTuple):
+    """Which keys of an `Activity` are guests.
+
+    Attributes:
+        established: The guests who are established.
+        new: All other guests.
+        recent: The guests in the newest pools. They are active even if those pools are older than two rounds, because
+            a fast worker finishes several rounds between two pools of a large model.
+    """
+
+    established: Set[bytes] = frozenset()
+    new: Set[bytes] = frozenset()
+    recent: Set[bytes] = frozenset()
+
+
+NO_GUESTS = Guests()
 
 
 def count_activity(records: RecordSet) -> Activity:
-    """Count the visible updates of each current member and each virtual worker."""
-    activity: dict[bytes | int, int] = {key: count for key, count in records.counts.items() if records.is_member(key)}
-    return activity
+    """Count the visible updates of each current member and each guest who is not banned."""
+    guests = records.guests.keys() - records.roster.banned
+    return {key: count for key, count in records.counts.items() if key in guests or records.is_member(key)}
+
+
+def classify_guests(records: RecordSet) -> Guests:
+    """Return the guests that the pools in `records` list, apart from those who have since become members."""
+    if not records.guests:
+        return NO_GUESTS
+    keys = {key for key in records.guests if not records.is_member(key)}
+    established = {key for key in keys if records.guests[key].is_established}
+    return Guests(established, keys - established, keys & records.active_workers)
 
 
 def estimate_participation(
-    starts: Sequence[Activity], now: Activity, own: bytes | int, num_training_peers: int, *, is_guest: bool = False
+    starts: Sequence[Activity],
+    now: Activity,
+    own: bytes,
+    num_training_peers: int,
+    *,
+    guests: Guests = NO_GUESTS,
+    num_training_guests: int = 0,
 ) -> Participation:
     """Estimate the participation in the round that is ending.
 
-    A member or a virtual worker is *active* if it has published since this node's previous round started.
+    A worker is *active* if an update of it has arrived since this node's previous round started.
 
     Args:
         starts: The activity at the start of this node's previous round and of its current round.
         now: The activity now.
-        own: This node's key, or its virtual worker if it is a guest that has one.
+        own: This node's key.
         num_training_peers: The number of reachable members that train. It is used in this node's first round, and if no
             other member is active, because those peers may be about to publish their first updates.
-        is_guest: Whether guests' updates count toward the staleness. For a member they do not, because any number of
-            guests could then shrink its updates.
+        guests: Which keys are guests. Any other key is treated as a member.
+        num_training_guests: The number of reachable guests who claim to train. It is used only in the first round. A
+            member must pass 0, because anybody can make that claim.
     """
     previous_start = starts[0]
     current_start = starts[1]
-    active = [source for source, count in now.items() if source != own and count > previous_start.get(source, 0)]
-    active_members = [source for source in active if isinstance(source, bytes)]
-    counted = active if is_guest else active_members
-    published = [now[source] - current_start.get(source, 0) for source in counted]
+    is_first_round = previous_start == current_start
+    active = {key for key, count in now.items() if count > previous_start.get(key, 0) or key in guests.recent}
+    active.discard(own)
+    trusted = active - guests.new
+
     # How many updates the average worker has published during this round. Each beyond the first is staleness.
+    published = [max(0, now[key] - current_start.get(key, 0)) for key in trusted]
     whole_rounds = sum(published) // len(published) if published else 0
-    num_members = len(active_members)
-    num_others = len(active)
-    if not num_members or previous_start == current_start:  # The two starts are equal in the first round.
-        num_others += max(0, num_training_peers - num_members)
-    return Participation(num_workers=1 + num_others, staleness=max(0.0, whole_rounds - 1.0))
+
+    num_members = len(trusted - guests.established)
+    num_new = min(len(active - trusted), max(MIN_COUNTED_NEW_GUESTS, len(trusted)))
+    num_guests = len(trusted) - num_members + num_new
+    if is_first_round or not num_members:
+        num_members = max(num_members, num_training_peers)
+    if is_first_round:
+        num_guests = max(num_guests, num_training_guests)
+    return Participation(num_workers=1 + num_members + num_guests, staleness=max(0.0, whole_rounds - 1.0))

@@ -20,7 +20,16 @@ from spikemesh.swarm.crdt.buffers import Buffers
 from spikemesh.swarm.crdt.history import BlobRef, History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Rank, Removal, ResetRef, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.records import WEIGHT_ONE, Genesis, LocalTensor, PoolEntry, Proof, Record, Update
+from spikemesh.swarm.crdt.records import (
+    WEIGHT_ONE,
+    Genesis,
+    LocalTensor,
+    PoolEntry,
+    Proof,
+    Record,
+    Update,
+    derive_pool_key,
+)
 from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
 from spikemesh.swarm.crdt.roster import DEFAULT_INVITE, Decision, DecisionBody, Invite, Roster
 from spikemesh.swarm.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison

@@ -70,13 +70,13 @@ class VersionVector:
 
 def encode_version_vector(latest: Iterable[Update]) -> bytes:
     """Return the version vector of a worker that has received these updates, which are the latest of each other one."""
-    seqs = {update.signer[:KEY_PREFIX_BYTES]: min(update.seq, MAX_SEQ) for update in _select_recent(latest)}
+    seqs = {update.worker[:KEY_PREFIX_BYTES]: min(update.seq, MAX_SEQ) for update in _select_recent(latest)}
     return b"".join(VECTOR_ENTRY.pack(prefix, seqs[prefix]) for prefix in sorted(seqs))
 
 
 def _select_recent(updates: Iterable[Update]) -> list[Update]:
     versioned = (update for update in updates if update.version_vector is not None)
-    return heapq.nlargest(MAX_WORKERS, versioned, key=lambda update: (update.clock, update.signer))
+    return heapq.nlargest(MAX_WORKERS, versioned, key=lambda update: (update.clock, update.worker))
 
 
 # --- Shares
@@ -242,7 +242,7 @@ def find_waiting(tail: Iterable[Record], sealed_latest: Iterable[Update]) -> fro
     chains = _group_by_worker(tail, min_rounds=1)
     if not chains:
         return frozenset()
-    sealed = {update.signer: update for update in _select_recent(sealed_latest)}
+    sealed = {update.worker: update for update in _select_recent(sealed_latest)}
 
     waiting = set[bytes]()
     for worker, chain in chains.items():
@@ -264,7 +264,7 @@ def _group_by_worker(records: Iterable[Record], min_rounds: int) -> dict[bytes, 
     by_worker = defaultdict[bytes, list[Record]](list)
     for record in records:
         if record.body.version_vector is not None:
-            by_worker[record.body.signer].append(record)
+            by_worker[record.body.worker].append(record)
     busiest = heapq.nlargest(MAX_WORKERS, by_worker, key=lambda key: (len(by_worker[key]), key))
 
     chains = {}

@@ -26,12 +26,16 @@ from blake3 import blake3
 from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
 from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
-from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, Record, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, PoolEntry, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
-from spikemesh.swarm.crdt.tallies import get_order
+from spikemesh.swarm.crdt.tallies import Credit, Tally, get_order
 
 ID_DIGITS = 64
 """Number of hexadecimal digits in a record id."""
+
+MIN_ACTIVE_UPDATES = 32
+MAX_ACTIVE_UPDATES = 2048
+"""The bounds on the number of newest updates whose workers count as active."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,21 +143,10 @@ class RecordSet:
         They are sorted by Lamport clock, and then by arrival. An update thus comes after those that it was computed
         from, so a rollback to one update also removes everything that builds on it.
         """
-        # A sealer signs for a guest (a worker without an invite), and several sealers may have signed the same delta.
-        # It must count once, and all nodes must pick the same record, so they pick the one with the lowest id.
-        lowest_ids: dict[bytes, bytes] = {}
-        for record in self.tail.values():
-            if record.body.pool is not None:
-                delta_hash = record.body.delta_hash
-                lowest_ids[delta_hash] = min(record.id, lowest_ids.get(delta_hash, record.id))
         ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
         shares = compute_shares(find_conflicts(record for record in ordered if record.id not in self.waiting))
         shares.update(dict.fromkeys(self.waiting, 0))
-        return {
-            record.id: record.with_share(shares.get(record.id, FULL_SHARE))
-            for record in ordered
-            if record.body.pool is None or record.id == lowest_ids[record.body.delta_hash]
-        }
+        return {record.id: record.with_share(shares.get(record.id, FULL_SHARE)) for record in ordered}
 
     @cached_property
     def waiting(self) -> frozenset[bytes]:
@@ -221,9 +214,64 @@ class RecordSet:
 
     @cached_property
     def counts(self) -> Mapping[bytes, int]:
-        """The number of visible updates of each worker, by its key."""
-        sealed = Counter({key: tally.num_updates for key, tally in self.manifest.tallies.workers.items()})
-        return sealed + Counter(record.body.worker for record in self.unsealed.values())
+        """The number of visible updates that each member and guest has trained, by its key. Pools have no key here."""
+        tallies = self.manifest.tallies
+        counts = Counter({key: tally.num_updates for key, tally in tallies.guests.items()})
+        counts.update({key: tally.num_updates for key, tally in tallies.workers.items() if tally.latest.pool is None})
+        for record in self.unsealed.values():
+            counts.update(record.body.counts)
+        return +counts  # The unary plus drops the keys without updates.
+
+    def count_credit(self, key: bytes) -> Credit:
+        """Return the updates and tokens of a member or guest, without those that were removed or have the share 0."""
+        num_updates = 0
+        num_tokens = 0
+        for tally in self.list_tallies(key):
+            num_updates += max(0, tally.num_updates - tally.num_discarded)
+            num_tokens += max(0, tally.num_tokens - tally.num_discarded_tokens)
+        for record in self.unsealed.values():
+            if record.share == 0:
+                continue
+            if record.body.worker == key:
+                num_updates += 1
+                num_tokens += record.body.num_tokens
+            elif entry := record.body.find_entry(key):
+                num_updates += entry.num_updates
+                num_tokens += entry.num_tokens
+        return Credit(num_updates, num_tokens)
+
+    def list_tallies(self, key: bytes) -> list[Tally]:
+        """Return the totals of the sealed updates of `key`. There are two if it has been both a member and a guest."""
+        tallies = self.manifest.tallies
+        return [table[key] for table in (tallies.workers, tallies.guests) if key in table]
+
+    @cached_property
+    def guests(self) -> Mapping[bytes, PoolEntry]:
+        """Each guest's entry in the newest visible pool that lists it, which has its name and its reputation."""
+        sealed = (tally.latest for tally in self.manifest.tallies.guests.values() if tally.num_records)
+        unsealed = (record.body for record in self.unsealed.values())
+        return {entry.key: entry for update in chain(sealed, unsealed) for entry in update.pool or ()}
+
+    @cached_property
+    def active_workers(self) -> frozenset[bytes]:
+        """The members and guests who have trained the newest updates. This needs no clock.
+
+        The search goes back until each of them has had time for about two updates. A guest's entry in a pool counts as
+        one update, because the pools of other sealers, which close at other times, would otherwise be out of reach.
+        """
+        active = set[bytes]()
+        num_seen = 0
+        for record in self.iter_newest(MAX_ACTIVE_UPDATES):
+            keys = record.body.counts
+            active.update(keys)
+            num_seen += len(keys)
+            if num_seen >= min(max(MIN_ACTIVE_UPDATES, 2 * len(active)), MAX_ACTIVE_UPDATES):
+                break
+        return frozenset(active)
+
+    def count_active_workers(self, including: Iterable[bytes] = ()) -> int:
+        """Return the number of `active_workers`, together with the keys `including`, such as those of a batch."""
+        return len(self.active_workers.union(including))
 
     @cached_property
     def num_tokens(self) -> int:
@@ -244,7 +292,43 @@ class RecordSet:
         return self.budget_tokens is not None and self.num_tokens >= self.budget_tokens
 
     def get_latest(self, key: bytes) -> Update | None:
-        """Return the newest visible update of the worker `key`: its last sealed one, or a later one in the tail."""
+        """Return the newest visible update of a member, of a guest, or of the worker `derive_pool_key(sealer)`.
+
+        For a guest, it is the newest pool that lists the guest, after `Update.narrow_to`.
+        """
+        published = self._get_latest_published(key)
+        if self._publishes_directly(key):
+            return published
+        pooled = self._get_latest_pooled(key)
+        return max((update for update in (pooled, published) if update is not None), key=get_order, default=None)
+
+    def find_max_seq(self, key: bytes) -> int:
+        """Return the highest sequence number that a member, guest or pool key has used, even in a removed update."""
+        tallies = self.manifest.tallies
+        bodies = [record.body for record in self.tail.values()]
+        seqs = [body.seq for body in bodies if body.worker == key]
+        if key in tallies.workers:
+            seqs.append(tallies.workers[key].max_seq)
+        if not self._publishes_directly(key):
+            entries = (body.find_entry(key) for body in bodies)
+            seqs += [entry.seq for entry in entries if entry is not None]
+            if key in tallies.guests:
+                seqs.append(tallies.guests[key].max_seq)
+        return max(seqs, default=0)
+
+    def _publishes_directly(self, key: bytes) -> bool:
+        """Return whether `key` has published as a member. No sealer can then use up its numbers by listing it."""
+        return self._get_latest_published(key) is not None and self.is_member(key)
+
+    def _get_latest_pooled(self, key: bytes) -> Update | None:
+        for record in reversed(list(self.unsealed.values())):
+            if entry := record.body.find_entry(key):
+                return record.body.narrow_to(entry)
+        tally = self.manifest.tallies.guests.get(key)
+        return tally.latest if tally is not None and tally.num_records else None
+
+    def _get_latest_published(self, key: bytes) -> Update | None:
+        """Return the last sealed update of the worker `key`, or a later one in the tail."""
         candidates = []
         tally = self.manifest.tallies.workers.get(key)
         if tally is not None and tally.num_updates:
@@ -260,10 +344,8 @@ class RecordSet:
 
     def is_member(self, key: bytes) -> bool:
         """Return whether the records show that `key` is a member: by a decision, or by its latest update's invite."""
-        latest = self.get_latest(key)
-        if latest is None or latest.pool is not None:  # No update shows an invite of `key`.
-            return self.roster.is_member(key, None)
-        return self.roster.is_member(key, latest.proof)
+        latest = self._get_latest_published(key)
+        return self.roster.is_member(key, None if latest is None else latest.proof)
 
     def find_invites(self, key: bytes) -> list[bytes]:
         """Return the public keys of the invites under which `key` has published, ascending."""
@@ -298,13 +380,13 @@ class RecordSet:
         highest = max([len(self.manifest.history), *clocks])
         return min(MAX_COUNTER, highest + 1)
 
-    def make_version_vector(self, signer: bytes) -> bytes:
-        """Return the version vector for a new update of `signer` that was trained on this set."""
+    def make_version_vector(self, worker: bytes) -> bytes:
+        """Return the version vector for a new update that was trained on this set. `worker` is its `Update.worker`."""
         # An update that the admin has removed counts as received, because it is no sign of lost contact.
         tallies = self.manifest.tallies.workers
         latest = {key: msgspec.structs.replace(tally.latest, seq=tally.max_seq) for key, tally in tallies.items()}
         for key, update in self._latest_unsealed.items():
             if key not in latest or update.seq > latest[key].seq:
                 latest[key] = update
-        latest.pop(signer, None)
+        latest.pop(worker, None)
         return encode_version_vector(latest.values())

@@ -9,7 +9,9 @@ This module defines only the types. `spikemesh.swarm.codec` encodes, signs and v
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -115,7 +117,9 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def find_excess_claim(self, update: Update) -> str | None:
-        """Return why an update claims more tokens than it may, or None. Otherwise one update could spend the budget."""
+        """Return why an update claims more than the run allows, or None. Otherwise one could spend the budget."""
+        if update.pool is not None and not self.is_public:
+            return "the update is a pool, but a private run has no guests"
         if self.round_tokens is None:
             return None
         for entry in update.pool or ():
@@ -158,6 +162,7 @@ class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forb
     is_established: bool = False
 
 
+@lru_cache(maxsize=256)
 def derive_pool_key(sealer: bytes) -> bytes:
     """Return the key under which the pools of a sealer count as one worker, apart from the sealer's own training."""
     return blake3(b"spikemesh pools\0" + sealer).digest()
@@ -215,6 +220,31 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     def worker(self) -> bytes:
         """The key of the node that trained the update, or for a pool the key that `derive_pool_key` gives."""
         return self.signer if self.pool is None else derive_pool_key(self.signer)
+
+    @property
+    def counts(self) -> dict[bytes, int]:
+        """The number of rounds of training that this update holds, by the key of the member or guest who did them."""
+        if self.pool is None:
+            return {self.signer: 1}
+        return {entry.key: entry.num_updates for entry in self.pool if entry.num_updates}
+
+    def find_entry(self, key: bytes) -> PoolEntry | None:
+        """Return the entry of the guest `key`, if this update is a pool that lists it."""
+        entries = self.pool or ()
+        index = bisect_left(entries, key, key=lambda entry: entry.key)
+        return entries[index] if index < len(entries) and entries[index].key == key else None
+
+    def narrow_to(self, entry: PoolEntry) -> Update:
+        """Return this pool as if it listed only `entry`, and with that guest's `seq`, `round`, tokens and name."""
+        return msgspec.structs.replace(
+            self,
+            pool=(entry,),
+            seq=entry.seq,
+            round=entry.round,
+            version_vector=None,
+            num_tokens=entry.num_tokens,
+            name=entry.name,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,8 +61,7 @@ class Replica:
 def iter_terms(before: State, after: State) -> Iterator[Term]:
     """Yield the terms that turn the sum of the visible updates of `before` into the sum for `after`.
 
-    An update can also stop counting, for example after a ban, or when a duplicate of a guest's update replaces it. Its
-    share changes when a rival branch arrives.
+    An update can also stop counting, for example after a ban. Its share changes when a rival branch arrives.
     """
     for record in after.iter_changed(before):
         old = before.find_visible(record.id)

@@ -2,7 +2,7 @@
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
 named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
-holds one. A *guest* has no invite, so a sealer tests its update and signs it in the guest's place.
+holds one. A *guest* has no invite, so a sealer adds its update to a *pool*, and signs that.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
@@ -118,8 +118,8 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     budget: Budget | None = None
 
     def excludes(self, update: Update) -> bool:
-        """Return whether this decision bans an update's worker, revokes its invite, or removes the guest's sealer."""
-        if update.worker in self.banned or update.signer in self.banned:
+        """Return whether this decision bans an update's signer, revokes its invite, or removes the sealer of a pool."""
+        if update.signer in self.banned:
             return True
         if update.pool is not None:
             return self.reset is not None and update.signer in self.reset.removed_sealers
@@ -151,9 +151,9 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Roster:
-    """An immutable set of decisions, by id. `admin` is the public key that has signed them."""
+    """An immutable set of decisions, by id, in the run that `genesis` defines."""
 
-    admin: bytes
+    genesis: Genesis
     decisions: Mapping[bytes, Decision]
 
     @classmethod
@@ -171,12 +171,17 @@ class Roster:
             reset=reset,
             budget=None if genesis.budget_tokens is None else Budget(0, genesis.budget_tokens),
         )
-        return cls(genesis.admin, {run_id: Decision(run_id, body, b"")})
+        return cls(genesis, {run_id: Decision(run_id, body, b"")})
 
     def insert(self, decisions: Iterable[Decision]) -> Roster:
         """Return a roster that also has `decisions`, or this roster itself if it has them all."""
         new = {decision.id: decision for decision in decisions if decision.id not in self.decisions}
-        return Roster(self.admin, {**self.decisions, **new}) if new else self
+        return Roster(self.genesis, {**self.decisions, **new}) if new else self
+
+    @property
+    def admin(self) -> bytes:
+        """The public key that signs the decisions."""
+        return self.genesis.admin
 
     @cached_property
     def digest(self) -> bytes:
@@ -218,8 +223,13 @@ class Roster:
         return invite_key in self.invites and invite_key not in self.revoked
 
     def admits(self, record: Record) -> bool:
-        """Return whether the signer of an unsealed update, and its guest if it has one, may contribute."""
+        """Return whether an unsealed update may count.
+
+        A pool needs only a signer who is a sealer, so that the ban of one guest does not remove the others' work.
+        """
         body = record.body
+        if self.genesis.find_excess_claim(body):
+            return False
         is_admitted = self.is_member(body.signer, body.proof) if body.pool is None else body.signer in self.sealers
         return is_admitted or self.exempts(record.id, body)
 
@@ -279,7 +289,7 @@ class Roster:
 
     @cached_property
     def sealers(self) -> frozenset[bytes]:
-        """The keys whose nodes seal and validate guests."""
+        """The keys whose nodes seal, and pool guests' updates."""
         return self.named_sealers - self.removed_sealers.keys() - self.banned
 
     @cached_property

@@ -152,7 +152,7 @@ def _select_receivers(records: Iterable[Record], branch: Iterable[Record]) -> li
     def has_received(update: Update) -> bool:
         vector = VersionVector(update)
         for first in firsts:
-            newest_seq = update.seq if first.signer == update.signer else vector.get_seq(first.signer)
+            newest_seq = update.seq if first.worker == update.worker else vector.get_seq(first.worker)
             if first.seq <= newest_seq:
                 return True
         return False
@@ -163,7 +163,7 @@ def _select_receivers(records: Iterable[Record], branch: Iterable[Record]) -> li
 def _list_firsts(branch: Iterable[Record]) -> list[Update]:
     """Return each worker's first update on a branch."""
     newest_first = sorted((record.body for record in branch), key=lambda update: update.seq, reverse=True)
-    firsts = {update.signer: update for update in newest_first if update.version_vector is not None}
+    firsts = {update.worker: update for update in newest_first if update.version_vector is not None}
     return list(firsts.values())[:MAX_WORKERS]
 
 
@@ -178,7 +178,7 @@ def _find_fork(manifest: Manifest, branch: Iterable[Record]) -> int:
 
 def _walk_back(manifest: Manifest, updates: Sequence[Update]) -> tuple[int, list[Update]]:
     """Find each worker's oldest sealed update that one of `updates` had not received, and where the first one is."""
-    vectors = {update.signer: VersionVector(update) for update in updates}
+    vectors = {update.worker: VersionVector(update) for update in updates}
     wanted_seqs = {}
     for key, tally in manifest.tallies.workers.items():
         received_seqs = (vector.get_seq(key) for worker, vector in vectors.items() if worker != key)

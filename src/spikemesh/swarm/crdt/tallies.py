@@ -6,13 +6,13 @@ differs from the last one. Only `Tally.latest` affects the model, by showing whi
 decide when training ends.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
-their public keys. A *guest* is a worker without an invite, and each guest's update is booked to one of a few numbered
-*virtual workers*. A *page* is 256 consecutive updates of the history.
+their public keys. A *pool* is the sum of guests' updates. It is booked twice: as one update of the worker
+`derive_pool_key(sealer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import heapq
 from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 
@@ -25,6 +25,13 @@ RemovalReason = Literal["retracted", "rolled back"]
 
 MAX_LISTED_RETRACTIONS = 16
 
+MAX_GUEST_TALLIES = 4096
+"""The most guests that have a tally. Keys cost nothing, and a node saves all tallies at each seal.
+
+Beyond that number, a node keeps the tallies of the guests with the most updates and of the most recent guests. The
+credit of any other guest starts again from zero. The model and the budget do not depend on guests' tallies.
+"""
+
 
 class Entry(NamedTuple):
     """A record in a history, and why it was removed from the model. `removal` is None for a sealed update."""
@@ -35,19 +42,20 @@ class Entry(NamedTuple):
 
 
 class Tally(msgspec.Struct, kw_only=True, array_like=True):
-    """The totals of the updates of one worker. Only this module changes them.
+    """The totals of the updates of one worker or guest. Only this module changes them.
 
     Attributes:
-        latest: The sealed update that comes last in the history, or the last removed one if none is sealed.
+        latest: The sealed update that comes last in the history, or the last removed one if none is sealed. For a
+            guest, it is the pool after `Update.narrow_to`.
         last_id: The id of that update.
         last_position: The position of that update in the history.
-        num_updates: The number of sealed updates.
+        num_records: The number of sealed records that name this key.
+        num_updates: The number of sealed updates. A pool may hold several updates of a guest, or none.
         num_removed: The number of removed updates.
         num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
         num_discarded: The number of sealed updates whose share is 0.
         num_tokens: The number of tokens of the sealed updates.
         num_discarded_tokens: How many of those tokens are in updates whose share is 0.
-        guest_loss_change: The sum of the loss changes that sealers have measured for a guest's sealed updates, in nats.
         max_seq: The highest sequence number, even of an update that no longer counts.
         invites: The public keys of the invites that the worker has used.
         retracted: The ids of the worker's last few retracted updates.
@@ -56,29 +64,36 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     latest: Update
     last_id: bytes
     last_position: int
+    num_records: int = 0
     num_updates: int = 0
     num_removed: int = 0
     num_averaged: int = 0
     num_discarded: int = 0
     num_tokens: int = 0
     num_discarded_tokens: int = 0
-    guest_loss_change: float = 0.0
     max_seq: int = 0
     invites: frozenset[bytes] = frozenset()
     retracted: tuple[bytes, ...] = ()
+
+
+class Credit(NamedTuple):
+    """The updates of a member or guest that are part of the model, and their tokens."""
+
+    num_updates: int = 0
+    num_tokens: int = 0
 
 
 class Tallies(msgspec.Struct, frozen=True):
     """The totals of a history.
 
     Attributes:
-        workers: The tally of each worker that has an update, by the worker's public key.
-        virtual_workers: The number of sealed updates of each virtual worker.
+        workers: The tally of each worker that has an update, by `Update.worker`. Together they count each token once.
+        guests: The tally of each guest that a pool lists, by the guest's public key.
         page_delta_bytes: The total size of the distinct deltas on each page.
     """
 
     workers: dict[bytes, Tally] = {}
-    virtual_workers: dict[int, int] = {}
+    guests: dict[bytes, Tally] = {}
     page_delta_bytes: tuple[int, ...] = ()
 
     def with_page_sizes(self, history: History, num_unchanged: int) -> Tallies:
@@ -87,7 +102,7 @@ class Tallies(msgspec.Struct, frozen=True):
         while len(sizes) * PAGE_RECORDS < len(history):
             page = history.get_page(len(sizes))
             sizes.append(count_delta_bytes(page))
-        return Tallies(self.workers, self.virtual_workers, tuple(sizes))
+        return Tallies(self.workers, self.guests, tuple(sizes))
 
 
 def count_delta_bytes(records: Iterable[Record]) -> int:
@@ -107,89 +122,137 @@ def update_tallies(
         entered: The entries that only the new history has.
         newest_first: The new history, backward. It is read only to replace a `latest` that has left.
     """
-    editor = _Editor(old)
+    workers = _Editor(old.workers)
+    guests = _Editor(old.guests)
+
+    def iter_bookings(entry: Entry) -> Iterator[tuple[_Editor, _Booking]]:
+        body = entry.record.body
+        yield workers, _Booking(body.worker, entry, body, 1)
+        for guest in body.pool or ():
+            yield guests, _Booking(guest.key, entry, body.narrow_to(guest), guest.num_updates)
+
     for entry in left:
-        editor.subtract(entry)
+        for editor, booking in iter_bookings(entry):
+            editor.subtract(booking)
     for entry in entered:
-        editor.add(entry)
-    return editor.finish(newest_first)
+        for editor, booking in iter_bookings(entry):
+            editor.add(booking)
+        if len(guests.tallies) > MAX_GUEST_TALLIES:
+            guests.keep_only(_select_main_guests(guests.tallies))
+    workers.drop_empty()
+    guests.drop_empty()
+
+    # Sums can be subtracted, but `latest` cannot. Whoever has lost that update needs their last remaining one.
+    while workers.without_latest or guests.without_latest:
+        older = next(newest_first, None)
+        if older is None:
+            break
+        for editor, booking in iter_bookings(older):
+            editor.offer_latest(booking)
+    return Tallies(workers.tallies, guests.tallies, old.page_delta_bytes)
+
+
+def _select_main_guests(tallies: dict[bytes, Tally]) -> set[bytes]:
+    """Return the guests with the most updates and the most recent ones, leaving room for many new keys."""
+    busiest = heapq.nlargest(MAX_GUEST_TALLIES // 2, tallies, key=lambda key: tallies[key].num_updates)
+    newest = heapq.nlargest(MAX_GUEST_TALLIES // 4, tallies, key=lambda key: tallies[key].last_position)
+    return {*busiest, *newest}
+
+
+class _Booking(NamedTuple):
+    """What one entry of the history adds to the tally of `key`."""
+
+    key: bytes
+    entry: Entry
+    update: Update
+    num_updates: int
 
 
 class _Editor:
     """Changes a copy of some tallies.
 
-    Sums can be subtracted, but `latest` cannot. `_without_latest` holds the workers who have lost that update, and
-    `finish` looks for their last remaining one.
+    Attributes:
+        without_latest: The keys whose `Tally.latest` has left the history.
     """
 
-    def __init__(self, old: Tallies) -> None:
-        self._old = old
-        self._changed: dict[bytes, Tally] = {}
-        self._virtual_workers = Counter(old.virtual_workers)
-        self._without_latest: set[bytes] = set()
+    def __init__(self, old: dict[bytes, Tally]) -> None:
+        self.tallies = dict(old)
+        self.without_latest = set[bytes]()
+        self._copied = set[bytes]()  # The other tallies are still shared with `old`, and must not change.
 
-    def add(self, entry: Entry) -> None:
-        body = entry.record.body
-        tally = self._edit(entry)
-        tally.max_seq = max(tally.max_seq, body.seq)
-        if body.proof is not None and body.proof.invite not in tally.invites:
-            tally.invites |= {body.proof.invite}
+    def add(self, booking: _Booking) -> None:
+        key, entry, update, _ = booking
+        if key not in self.tallies:
+            self.tallies[key] = Tally(latest=update, last_id=entry.record.id, last_position=entry.position)
+        tally = self._edit(key)
+        tally.max_seq = max(tally.max_seq, update.seq)
+        if update.proof is not None and update.proof.invite not in tally.invites:
+            tally.invites |= {update.proof.invite}
         if entry.removal == "retracted":
             tally.retracted = (*tally.retracted, entry.record.id)[-MAX_LISTED_RETRACTIONS:]
         # A sealed update takes precedence over a removed one, and then a later update over an earlier one.
-        if (entry.removal is None, entry.position) >= (tally.num_updates > 0, tally.last_position):
-            _set_latest(tally, entry)
-        self._count(tally, entry, 1)
+        if (entry.removal is None, entry.position) >= (tally.num_records > 0, tally.last_position):
+            _set_latest(tally, booking)
+        _count(tally, booking, 1)
 
-    def subtract(self, entry: Entry) -> None:
-        record_id = entry.record.id
-        tally = self._edit(entry)
-        tally.retracted = tuple(other for other in tally.retracted if other != record_id)
-        if entry.position == tally.last_position:
-            self._without_latest.add(entry.record.body.worker)
-        self._count(tally, entry, -1)
-
-    def finish(self, newest_first: Iterator[Entry]) -> Tallies:
-        workers = self._old.workers | self._changed
-        for key, tally in self._changed.items():
-            if tally.num_updates == 0 and tally.num_removed == 0:
-                del workers[key]
-                self._without_latest.discard(key)
-        while self._without_latest:
-            entry = next(newest_first)
-            worker = entry.record.body.worker
-            if worker in self._without_latest and (entry.removal is None or workers[worker].num_updates == 0):
-                _set_latest(workers[worker], entry)
-                self._without_latest.remove(worker)
-        # The unary plus drops the counts that have reached zero.
-        return Tallies(workers, dict(+self._virtual_workers), self._old.page_delta_bytes)
-
-    def _edit(self, entry: Entry) -> Tally:
-        record = entry.record
-        worker = record.body.worker
-        if worker not in self._changed:
-            first = Tally(latest=record.body, last_id=record.id, last_position=entry.position)
-            self._changed[worker] = msgspec.structs.replace(self._old.workers.get(worker, first))
-        return self._changed[worker]
-
-    def _count(self, tally: Tally, entry: Entry, sign: int) -> None:
-        if entry.removal is not None:
-            tally.num_removed += sign
+    def subtract(self, booking: _Booking) -> None:
+        key, entry, _, _ = booking
+        if key not in self.tallies:  # This guest's tally was dropped.
             return
-        body = entry.record.body
-        tally.num_updates += sign
-        if entry.record.share == 0:
-            tally.num_discarded += sign
-            tally.num_discarded_tokens += sign * body.num_tokens
-        elif entry.record.share < FULL_SHARE:
-            tally.num_averaged += sign
-        tally.num_tokens += sign * body.num_tokens
+        tally = self._edit(key)
+        tally.retracted = tuple(other for other in tally.retracted if other != entry.record.id)
+        if entry.position == tally.last_position:
+            self.without_latest.add(key)
+        _count(tally, booking, -1)
+
+    def offer_latest(self, booking: _Booking) -> None:
+        """Use `booking` to replace a `latest` that has left. The caller offers the newest entries first."""
+        key = booking.key
+        if key in self.without_latest and (booking.entry.removal is None or self.tallies[key].num_records == 0):
+            _set_latest(self.tallies[key], booking)
+            self.without_latest.remove(key)
+
+    def drop_empty(self) -> None:
+        for key in self._copied:
+            if self.tallies[key].num_records == 0 and self.tallies[key].num_removed == 0:
+                del self.tallies[key]
+                self.without_latest.discard(key)
+
+    def keep_only(self, keys: set[bytes]) -> None:
+        self.tallies = {key: tally for key, tally in self.tallies.items() if key in keys}
+        self.without_latest &= keys
+        self._copied &= keys
+
+    def _edit(self, key: bytes) -> Tally:
+        if key not in self._copied:
+            self.tallies[key] = msgspec.structs.replace(self.tallies[key])
+            self._copied.add(key)
+        return self.tallies[key]
 
 
-def _set_latest(tally: Tally, entry: Entry) -> None:
-    tally.latest = entry.record.body
-    tally.last_id = entry.record.id
-    tally.last_position = entry.position
+def _count(tally: Tally, booking: _Booking, sign: int) -> None:
+    def shift(total: int, amount: int) -> int:
+        # A guest's tally that has started again from zero lacks the older pools, which may still be subtracted.
+        return max(0, total + sign * amount)
+
+    _, entry, update, num_updates = booking
+    if entry.removal is not None:
+        tally.num_removed = shift(tally.num_removed, num_updates)
+        return
+    tally.num_records = shift(tally.num_records, 1)
+    tally.num_updates = shift(tally.num_updates, num_updates)
+    tally.num_tokens = shift(tally.num_tokens, update.num_tokens)
+    if entry.record.share == 0:
+        tally.num_discarded = shift(tally.num_discarded, num_updates)
+        tally.num_discarded_tokens = shift(tally.num_discarded_tokens, update.num_tokens)
+    elif entry.record.share < FULL_SHARE:
+        tally.num_averaged = shift(tally.num_averaged, num_updates)
+
+
+def _set_latest(tally: Tally, booking: _Booking) -> None:
+    tally.latest = booking.update
+    tally.last_id = booking.entry.record.id
+    tally.last_position = booking.entry.position
 
 
 def get_order(update: Update) -> tuple[int, int]:

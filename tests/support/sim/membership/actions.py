@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
 from spikemesh.errors import TransportError
-from spikemesh.swarm.crdt import DEFAULT_INVITE, Guest
+from spikemesh.swarm.crdt import DEFAULT_INVITE
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from spikemesh.run.monitor.audit import audit
-from spikemesh.swarm.crdt import Guest, Record
+from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from tests.support.sim.fixtures import ADMIN_KEY, peer_id
+from tests.support.sim.fixtures import ADMIN_KEY, describe_pool, peer_id
 from tests.support.sim.membership.oracle import Oracle, View
 from tests.support.sim.membership.world import Switch, World
 from tests.support.sim.scenarios import expect
@@ -186,7 +186,7 @@ def check_who_may_publish(world: World, holders: Sequence[tuple[int, Identity]])
     probes = []
     for index, invite in holders:
         probes.append(world.sign(index, invite=invite, rollback_id=rollback_id))
-        probes.append(world.sign(index, invite=None, guest=Guest(peer_id(FRESH_KEY), 0), rollback_id=rollback_id))
+        probes.append(world.sign(index, invite=None, rollback_id=rollback_id, **describe_pool([peer_id(FRESH_KEY)])))
     for invite in dict.fromkeys(invite for _, invite in holders):
         probes.append(world.sign(FRESH_KEY, invite=invite, rollback_id=rollback_id))
     for node in world.nodes:

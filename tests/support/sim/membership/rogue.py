@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, Message, Refusal, Welcome, decode_message, encode_message
-from spikemesh.swarm.crdt import Guest, ManifestBody, Record, SyncMessage
+from spikemesh.swarm.crdt import ManifestBody, Record, SyncMessage
 from spikemesh.swarm.crdt.sealing import append_tail
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.sync.rpc import call_peer
-from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, peer_id
+from tests.support.sim.fixtures import RUN_ID, describe_pool, make_identity, make_proof, peer_id
 from tests.support.sim.forgery import Forgery, Sum, forge_manifest
 from tests.support.sim.membership.oracle import View
 from tests.support.sim.membership.world import World
@@ -71,8 +71,8 @@ class Rogue:
         return _Chain(append_tail(node.ledger.records, self.id).body, view.log, view.total)
 
     def _sign_padding(self, template: ManifestBody, number: int) -> Record:
-        as_guest = {"guest": Guest(peer_id(PADDING_GUEST), 0), "invite": None} if number % 2 else {}
-        record, _ = self._world.sign(self._index, rollback_id=template.rollback_id, **as_guest)
+        as_pool = {"invite": None, **describe_pool([peer_id(PADDING_GUEST)])} if number % 2 else {}
+        record, _ = self._world.sign(self._index, rollback_id=template.rollback_id, **as_pool)
         return record
 
     def _upload(self, forgery: Forgery, padding: list[Record]) -> None:

@@ -72,7 +72,7 @@ def _replace_rival_bans(self: Roster, decisions: Iterable[Decision]) -> Roster:
         for decision in self.decisions.values()
         if not (decision.body.banned and decision.body.reset is None and decision.body.seq in rival_seqs)
     }
-    return _insert(Roster(self.admin, kept), new)
+    return _insert(Roster(self.genesis, kept), new)
 
 
 def _keep_tail(self: RecordSet, decisions: Iterable[Decision]) -> RecordSet:
