@@ -23,6 +23,10 @@ from spikemesh.utils.files.scratch import Blob
 MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
 
 CACHED_PAGES = 32
+CACHED_LARGE_PAGES = 4
+LARGE_PAGE_BYTES = 768 << 10
+"""Only a page with pools can be larger. It can take 25 MB of memory when it is decoded, so fewer of them are cached."""
+
 PAGES_PER_BATCH = 128
 """Adding random keys rewrites much of a table, so a long history is indexed in large batches."""
 
@@ -113,6 +117,7 @@ class PageIndex:
         """The pages that the table must cover, by hash."""
         self.num_rebuilds = 0
         self._read_cached = lru_cache(CACHED_PAGES)(self._read_full_page)
+        self._read_large_cached = lru_cache(CACHED_LARGE_PAGES)(self._read_full_page)
 
     def open_history(self, body: ManifestBody) -> History:
         """Return the history of a manifest whose pages are stored. This reads only those that are new to the index.
@@ -134,7 +139,8 @@ class PageIndex:
             self._pages.pop(page_hash, None)
 
     def read_page(self, page: BlobRef) -> Sequence[Record]:
-        return self._read_cached(page.hash)
+        read = self._read_large_cached if page.num_bytes > LARGE_PAGE_BYTES else self._read_cached
+        return read(page.hash)
 
     def find(self, key: bytes) -> Iterable[Location]:
         """Look `key` up without the lock, and again with the lock if the table was damaged or rebuilt meanwhile."""

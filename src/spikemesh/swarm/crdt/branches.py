@@ -7,6 +7,9 @@ branches drift too far apart for that, so the largest of them counts alone.
 Branches show in the updates' version vectors. A *stretch* is a series of one worker's rounds during which it received
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
 the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
+
+The *pools* of one sealer, which are sums of its guests' updates, count as the updates of one worker. A sealer may
+publish many pools during one round of its guests, so `lengths` measures stretches and branches.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import heapq
 import struct
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, groupby
 from typing import NamedTuple
 
+from spikemesh.swarm.crdt.lengths import MIN_LONGER_ROUNDS, MIN_SHORTER_ROUNDS, count_down, count_rounds, count_updates
 from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update
 
 MAX_WORKERS = 256
@@ -28,10 +32,6 @@ KEY_PREFIX_BYTES = 4
 MAX_SEQ = 2**32 - 1
 VECTOR_ENTRY = struct.Struct(f">{KEY_PREFIX_BYTES}sI")
 """An entry of an encoded version vector: the start of a worker's key, and a sequence number."""
-
-MIN_SHORTER_ROUNDS = 2
-MIN_LONGER_ROUNDS = 3
-"""The lengths from which two stretches conflict. Below them, the sum of both sides is about as good as their mean."""
 
 MAX_AVERAGED_ROUNDS = 16
 """The two sides of a conflict are not averaged if one of them has more rounds than this.
@@ -83,15 +83,30 @@ def _select_recent(updates: Iterable[Update]) -> list[Update]:
 
 
 class Side(NamedTuple):
-    """The ids of one worker's updates in a conflict, oldest first, and the time from the first to the last."""
+    """One worker's updates in a conflict.
+
+    Attributes:
+        sizes: The `count_updates` of each record, by id and oldest first.
+        num_updates: The total of `sizes`.
+        is_long: Whether the side has drifted too far to be averaged.
+    """
 
     worker: bytes
-    ids: Sequence[bytes]
-    duration_s: int
+    sizes: Mapping[bytes, int]
+    num_updates: int
+    is_long: bool
 
     @property
-    def is_long(self) -> bool:
-        return len(self.ids) > MAX_AVERAGED_ROUNDS and self.duration_s > MAX_ORDINARY_DELAY_S
+    def ids(self) -> Iterable[bytes]:
+        return self.sizes.keys()
+
+    @property
+    def first_id(self) -> bytes:
+        return next(iter(self.sizes))
+
+    def without(self, record_ids: set[bytes]) -> Side:
+        sizes = {record_id: size for record_id, size in self.sizes.items() if record_id not in record_ids}
+        return self._replace(sizes=sizes, num_updates=sum(sizes.values()))
 
 
 Conflict = tuple[Side, Side]
@@ -119,10 +134,10 @@ def compute_shares(conflicts: Sequence[Conflict]) -> dict[bytes, int]:
     # The other conflicts are averaged, as far as their updates still count.
     remaining = []
     for one, other in conflicts:
-        ids = [record_id for record_id in one.ids if record_id not in losers]
-        other_ids = [record_id for record_id in other.ids if record_id not in losers]
-        if ids and other_ids:
-            remaining.append((one._replace(ids=ids), other._replace(ids=other_ids)))
+        rest = one.without(losers)
+        other_rest = other.without(losers)
+        if rest.sizes and other_rest.sizes:
+            remaining.append((rest, other_rest))
     for record_id, branch in _measure_branches(remaining).items():
         share = FULL_SHARE * branch.num_updates // (branch.num_updates + branch.num_rivals)
         step = 1 << max(0, share.bit_length() - SHARE_BITS)
@@ -144,18 +159,18 @@ def _measure_branches(conflicts: Iterable[Conflict]) -> dict[bytes, _Branch]:
             rivals[record_id].append(one)
 
     def measure(side: Side) -> tuple[int, bytes]:
-        return len(side.ids), side.ids[0]
+        return side.num_updates, side.first_id
 
     branches = {}
     for record_id, sides in rivals.items():
         largest_rival = max(sides, key=measure)
         # If there is a third branch, it is among the rivals of both, and must be left out.
         rival_workers = {side.worker for side in sides}
-        own = [side for side in rivals[largest_rival.ids[0]] if side.worker not in rival_workers]
+        own = [side for side in rivals[largest_rival.first_id] if side.worker not in rival_workers]
         branches[record_id] = _Branch(
-            num_updates=sum(len(side.ids) for side in own),
-            tie_breaker=max(own, key=measure).ids[0],
-            num_rivals=sum(len(side.ids) for side in sides),
+            num_updates=sum(side.num_updates for side in own),
+            tie_breaker=max(own, key=measure).first_id,
+            num_rivals=sum(side.num_updates for side in sides),
         )
     return branches
 
@@ -180,30 +195,37 @@ def select_connected(conflicts: Sequence[Conflict], record_ids: Iterable[bytes])
 # --- Conflicts
 
 
-class _Round(NamedTuple):
-    """An update with its decoded version vector."""
+class _Link(NamedTuple):
+    """One update in a worker's chain of updates, with its `count_updates` and its decoded version vector."""
 
-    id: bytes
+    record: Record
     seq: int
-    time_s: int
+    size: int
     vector: VersionVector
 
 
 class _Stretch(NamedTuple):
-    """Consecutive rounds of one worker, all of which had received some other worker's updates up to `received_seq`."""
+    """Consecutive updates of one worker, all of which had received some other worker's updates up to `received_seq`."""
 
     received_seq: int
-    rounds: list[_Round]
+    links: list[_Link]
 
     def count_unseen_by(self, other: _Stretch) -> int:
-        """Return how many of the rounds the other worker had not received during `other`. They are the last ones."""
-        return len(self.rounds) - bisect_right(self.rounds, other.received_seq, key=lambda round: round.seq)
+        """Return how many of the updates the other worker had not received during `other`. They are the last ones."""
+        return len(self.links) - bisect_right(self.links, other.received_seq, key=lambda link: link.seq)
+
+    def count_last_rounds(self, count: int, limit: int) -> int:
+        """Return the `count_rounds` of the last `count` updates."""
+        return count_rounds([link.record.body for link in self.links[-count:]], limit)
 
     def pop_side(self, worker: bytes, count: int) -> Side:
-        """Remove the last `count` rounds, and return them as one side of a conflict."""
-        rounds = self.rounds[-count:]
-        del self.rounds[-count:]
-        return Side(worker, [round.id for round in rounds], rounds[-1].time_s - rounds[0].time_s)
+        """Remove the last `count` updates, and return them as one side of a conflict."""
+        has_many_rounds = self.count_last_rounds(count, MAX_AVERAGED_ROUNDS + 1) > MAX_AVERAGED_ROUNDS
+        links = self.links[-count:]
+        del self.links[-count:]
+        duration_s = links[-1].record.body.time_s - links[0].record.body.time_s
+        sizes = {link.record.id: link.size for link in links}
+        return Side(worker, sizes, sum(sizes.values()), has_many_rounds and duration_s > MAX_ORDINARY_DELAY_S)
 
 
 def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
@@ -212,7 +234,7 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
     An update is in at most one conflict with each other worker, and larger conflicts come first. Otherwise, a worker
     that only sends would conflict with every short stretch of a faster worker, although that one builds on its updates.
     """
-    chains = _group_by_worker(records, min_rounds=MIN_SHORTER_ROUNDS)
+    chains = _group_by_worker(records, min_length=MIN_SHORTER_ROUNDS)
     conflicts = []
     for worker, other_worker in combinations(chains, 2):
         stretches = _find_stretches(chains[worker], other_worker, MIN_SHORTER_ROUNDS)
@@ -222,24 +244,35 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
         pairs = list(_pair_stretches(stretches, other_stretches))
         pairs += [(one, other) for other, one in _pair_stretches(other_stretches, stretches)]
         for one, other in sorted(pairs, key=_measure_pair, reverse=True):
-            num_rounds = one.count_unseen_by(other)
-            num_other_rounds = other.count_unseen_by(one)
+            count = one.count_unseen_by(other)
+            other_count = other.count_unseen_by(one)
+            if not _are_long_enough(count, other_count):  # This cheaper test rules out most pairs.
+                continue
+            num_rounds = one.count_last_rounds(count, MIN_LONGER_ROUNDS)
+            num_other_rounds = other.count_last_rounds(other_count, MIN_LONGER_ROUNDS)
             if _are_long_enough(num_rounds, num_other_rounds):
-                side = one.pop_side(worker, num_rounds)
-                other_side = other.pop_side(other_worker, num_other_rounds)
+                side = one.pop_side(worker, count)
+                other_side = other.pop_side(other_worker, other_count)
                 conflicts.append((side, other_side))
     return conflicts
 
 
-def find_waiting(tail: Iterable[Record], sealed_latest: Iterable[Update]) -> frozenset[bytes]:
+def find_waiting(
+    tail: Iterable[Record],
+    sealed_latest: Iterable[Update],
+    lowered: Container[bytes],
+    last_rounds: Mapping[bytes, Sequence[int]],
+) -> frozenset[bytes]:
     """Return the ids of the updates in `tail` that may conflict with sealed ones, whose shares only a sealer can lower.
 
     A false alarm lasts until the next seal, because the sealer reads the history and finds the true conflicts.
 
     Args:
         sealed_latest: Each worker's last sealed update. This stands in for the history, which is not read.
+        lowered: The workers whose last sealed update has less than the full share.
+        last_rounds: The result of `find_last_rounds` for the history.
     """
-    chains = _group_by_worker(tail, min_rounds=1)
+    chains = _group_by_worker(tail, min_length=1)
     if not chains:
         return frozenset()
     sealed = {update.worker: update for update in _select_recent(sealed_latest)}
@@ -248,19 +281,27 @@ def find_waiting(tail: Iterable[Record], sealed_latest: Iterable[Update]) -> fro
     for worker, chain in chains.items():
         own = sealed.get(worker)
         own_vector = None if own is None else VersionVector(own)
+        # One more pool is rarely one more round, so it only matters if it is known to be on a branch.
+        adds_round = own is not None and (own.pool is None or worker in lowered)
         for other in sealed.keys() - {worker}:
-            for stretch in _find_stretches(chain, other, min_rounds=1):
+            for stretch in _find_stretches(chain, other, min_length=1):
+                if sealed[other].seq - stretch.received_seq < MIN_SHORTER_ROUNDS:
+                    continue
+                round_starts = last_rounds.get(other) or count_down(sealed[other].seq)
+                num_other_rounds = sum(seq > stretch.received_seq for seq in round_starts)
+                num_rounds = stretch.count_last_rounds(len(stretch.links), MIN_LONGER_ROUNDS)
                 # A branch arrives in any order, so a seal may already have taken earlier or later rounds of it.
                 continues_sealed = own_vector is not None and own_vector.get_seq(other) == stretch.received_seq
-                precedes_sealed = own is not None and own.seq > stretch.rounds[-1].seq
-                num_rounds = len(stretch.rounds) + (1 if continues_sealed or precedes_sealed else 0)
-                if _are_long_enough(num_rounds, sealed[other].seq - stretch.received_seq):
-                    waiting.update(round.id for round in stretch.rounds)
+                precedes_sealed = own is not None and own.seq > stretch.links[-1].seq
+                if adds_round and (continues_sealed or precedes_sealed):
+                    num_rounds += 1
+                if _are_long_enough(num_rounds, num_other_rounds):
+                    waiting.update(link.record.id for link in stretch.links)
     return frozenset(waiting)
 
 
-def _group_by_worker(records: Iterable[Record], min_rounds: int) -> dict[bytes, list[_Round]]:
-    """Return the rounds of each worker that has at least `min_rounds`, in order. The busiest workers come first."""
+def _group_by_worker(records: Iterable[Record], min_length: int) -> dict[bytes, list[_Link]]:
+    """Return the updates of each worker that has at least `min_length`, in order. The busiest workers come first."""
     by_worker = defaultdict[bytes, list[Record]](list)
     for record in records:
         if record.body.version_vector is not None:
@@ -269,27 +310,27 @@ def _group_by_worker(records: Iterable[Record], min_rounds: int) -> dict[bytes, 
 
     chains = {}
     for key in busiest:
-        if len(by_worker[key]) >= min_rounds:
+        if len(by_worker[key]) >= min_length:
             ordered = sorted(by_worker[key], key=lambda record: (record.body.seq, record.id))
-            chains[key] = [_decode_round(record) for record in ordered]
+            chains[key] = [_make_link(record) for record in ordered]
     return chains
 
 
-def _decode_round(record: Record) -> _Round:
-    return _Round(record.id, record.body.seq, record.body.time_s, VersionVector(record.body))
+def _make_link(record: Record) -> _Link:
+    return _Link(record, record.body.seq, count_updates([record]), VersionVector(record.body))
 
 
-def _find_stretches(chain: Sequence[_Round], other: bytes, min_rounds: int) -> list[_Stretch]:
-    """Return the stretches of at least `min_rounds` without news of `other` in one worker's `chain` of rounds."""
-    groups = groupby(chain, key=lambda round: round.vector.get_seq(other))
-    stretches = (_Stretch(received_seq, list(rounds)) for received_seq, rounds in groups)
-    return [stretch for stretch in stretches if len(stretch.rounds) >= min_rounds]
+def _find_stretches(chain: Sequence[_Link], other: bytes, min_length: int) -> list[_Stretch]:
+    """Return the stretches of at least `min_length` updates without news of `other` in one worker's `chain`."""
+    groups = groupby(chain, key=lambda link: link.vector.get_seq(other))
+    stretches = (_Stretch(received_seq, list(links)) for received_seq, links in groups)
+    return [stretch for stretch in stretches if len(stretch.links) >= min_length]
 
 
 def _pair_stretches(ones: list[_Stretch], others: list[_Stretch]) -> Iterator[tuple[_Stretch, _Stretch]]:
     """Pair each of `ones` with the first few of `others` that it had not received."""
     for one in ones:
-        first = bisect_right(others, one.received_seq, key=lambda other: other.rounds[-1].seq)
+        first = bisect_right(others, one.received_seq, key=lambda other: other.links[-1].seq)
         for other in others[first : first + MAX_COMPARED_STRETCHES]:
             yield one, other
 

@@ -291,7 +291,7 @@ class Manifest:
         if self.known_tallies is not None:
             return self.known_tallies
         tallies = update_tallies(Tallies(), (), self.iter_entries(), self.iter_backward())
-        return tallies.with_page_sizes(self.history, 0)
+        return tallies.with_pages(self.history, 0)
 
     def with_tallies_from(self, other: Manifest) -> Manifest:
         """Return this manifest with tallies that are computed from those of `other`, and from what has changed."""
@@ -299,7 +299,7 @@ class Manifest:
         entered = self.iter_differences(other)
         tallies = update_tallies(other.tallies, left, entered, self.iter_backward())
         num_common = self.history.count_common(other.history)
-        return replace(self, known_tallies=tallies.with_page_sizes(self.history, num_common))
+        return replace(self, known_tallies=tallies.with_pages(self.history, num_common))
 
 
 def hash_removals(removals: tuple[Removal, ...]) -> bytes:

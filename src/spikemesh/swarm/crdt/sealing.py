@@ -23,6 +23,7 @@ from spikemesh.swarm.crdt.branches import (
     select_connected,
 )
 from spikemesh.swarm.crdt.history import History
+from spikemesh.swarm.crdt.lengths import count_updates
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update
@@ -90,12 +91,12 @@ def _decide_changes(window: Sequence[Record], shares: Mapping[bytes, int]) -> di
     unchanged = (record for record in window if record.share > 0 and record.id not in changes)
     trained_meanwhile = _select_receivers(unchanged, raised)
     if not (raised and dropped):
-        is_too_late = len(trained_meanwhile) > max(len(raised), MAX_LATER_UPDATES)
+        is_too_late = count_updates(trained_meanwhile) > max(count_updates(raised), MAX_LATER_UPDATES)
         return {} if is_too_late else changes
 
     # The other branch takes over. What was trained on the dropped one would not fit it, and must go too.
     misfits = _select_receivers(trained_meanwhile, dropped)
-    if len(raised) < len(dropped) + len(misfits):
+    if count_updates(raised) < count_updates(dropped) + count_updates(misfits):
         return {}
     return changes | {record.id: 0 for record in misfits}
 

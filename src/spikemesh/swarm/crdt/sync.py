@@ -47,6 +47,9 @@ MAX_RANGES = 256
 MAX_RECORDS = 512
 """Maximum number of records, and of wanted ids, in one message."""
 
+MAX_RECORDS_BYTES = 2 << 20
+"""Maximum total size of the records in one message. It has room for 68 of the largest pools."""
+
 MAX_SIGNED_BYTES = 4 << 20
 """Maximum total size of the decisions and the manifest in one message. Either of them fits on its own."""
 
@@ -89,15 +92,24 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
 
 def make_push(replica: Replica, records: Iterable[Record] = (), *, is_full: bool = False) -> SyncMessage:
-    """Return a message that describes `replica` and carries the first `MAX_RECORDS` of `records`."""
+    """Return a message that describes `replica` and carries as many of the first `records` as fit."""
     return SyncMessage(
         roster_digest=replica.records.roster.digest,
         rank=replica.records.rank,
         set_digest=replica.records.digest,
         accumulator_digest=replica.digest,
         is_full=is_full,
-        records=tuple(record.wire for record in islice(records, MAX_RECORDS)),
+        records=tuple(_take_fitting(records)),
     )
+
+
+def _take_fitting(records: Iterable[Record]) -> Iterator[bytes]:
+    free_bytes = MAX_RECORDS_BYTES
+    for record in islice(records, MAX_RECORDS):
+        free_bytes -= len(record.wire)
+        if free_bytes < 0:
+            return
+        yield record.wire
 
 
 def start_comparison(replica: Replica, *, is_full: bool = False) -> SyncMessage:
