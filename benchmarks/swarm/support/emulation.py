@@ -25,7 +25,6 @@ from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer, ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.outer.step import compress
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
@@ -36,8 +35,8 @@ from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
-from spikemesh.swarm.codec import WEIGHT_ONE, encode_delta
-from spikemesh.utils.coordinates import Vector
+from spikemesh.swarm.codec import DENSE, TOP_K, WEIGHT_ONE, compress, encode_delta
+from spikemesh.utils.coordinates import Vector, divide_by_lr
 from tests.support.deltas import decode_delta, select_top_k
 
 Floats = npt.NDArray[np.float32]
@@ -362,6 +361,7 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
     It gets our 4-bit codec and our ranking of changes, so that only the outer step differs.
     """
     outer = workers[0].learner.outer
+    fraction = outer.config.topk_fraction
     theta = outer.merged.copy()
     sent_bytes = 0
     errors = [np.zeros_like(theta) for _ in workers]
@@ -369,8 +369,8 @@ def run_sparseloco(workers: Sequence[Worker], config: TrainConfig, outer_lr: flo
         for error, local_update in zip(errors, local_updates, strict=True):
             error *= error_decay
             error += local_update
-            indices = select_top_k(outer._divide_by_lr(error, slice(0, len(error))), outer.config.topk_fraction)
-            delta = compress(error, indices, outer.config.topk_fraction, FIXED_POINT_EXPONENT)
+            indices = select_top_k(divide_by_lr(error, slice(0, len(error)), outer.lr_multipliers), fraction)
+            delta = compress(error, indices, DENSE if fraction == 1 else TOP_K, FIXED_POINT_EXPONENT)
             sent = delta.dequantize(FIXED_POINT_EXPONENT)
             error[delta.indices] -= sent
             theta[delta.indices] += outer_lr / len(workers) * sent

@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.diloco.outer.step import MAX_MOMENTUM, compress, compute_momentum, compute_update_weight
+from spikemesh.diloco.outer.step import MAX_MOMENTUM, compute_momentum, compute_update_weight
 from spikemesh.swarm.codec import WEIGHT_ONE
 
 fractions = st.floats(1e-5, 1)
 author_counts = st.integers(1, 100_000)
-
-
-@pytest.mark.parametrize(("topk_fraction", "codebook"), [(0.25, "topk"), (1.0, "dense")])
-def test_compress_sends_the_values_with_the_largest_scores(topk_fraction: float, codebook: str) -> None:
-    values = np.random.default_rng(0).uniform(0.05, 0.1, 1000).astype(np.float32)
-    delta = compress(values, np.arange(round(1000 * topk_fraction)), topk_fraction, -26)
-    assert delta.codebook.name == codebook and delta.indices.tolist() == [*range(int(1000 * topk_fraction))]
-    np.testing.assert_allclose(delta.dequantize(-26), values[delta.indices], rtol=0.2)
 
 
 @given(fractions, author_counts, st.floats(0, 100))

@@ -28,7 +28,7 @@ from spikemesh.diloco.attached_model import AttachConfig, ModelDescription, pack
 from spikemesh.diloco.mirror import read_flat
 from spikemesh.diloco.model_functions import ATTACHED, ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
-from spikemesh.diloco.outer.step import MAX_SENT_VALUE, Floats
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.errors import ModerationError, StoreBusy
 from spikemesh.notices import log_notice
 from spikemesh.run.config.node_config import NodeConfig
@@ -38,7 +38,7 @@ from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.node_thread import NodeThread
-from spikemesh.swarm.codec import decode_ticket, write_tensors
+from spikemesh.swarm.codec import MAX_SENT_VALUE, decode_ticket, write_tensors
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
 from spikemesh.utils.units import quote_path

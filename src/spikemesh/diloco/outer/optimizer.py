@@ -27,25 +27,23 @@ import numpy.typing as npt
 
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.outer.step import (
-    MAX_SENT_VALUE,
-    compress,
-    compute_momentum,
-    compute_update_weight,
-    keep_remainder_,
-)
+from spikemesh.diloco.outer.step import compute_momentum, compute_update_weight, keep_remainder_
 from spikemesh.errors import InvalidData, UpdateWithheld
 from spikemesh.swarm.codec import (
+    DENSE,
+    MAX_SENT_VALUE,
+    TOP_K,
     WEIGHT_ONE,
     LazyTensor,
     PackedDelta,
     QuantizedDelta,
     StoredVector,
     TiledTopK,
+    compress,
     encode_tiles,
     open_delta,
 )
-from spikemesh.utils.coordinates import LrMultiplier, Vector, is_finite, iter_tiles
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -109,8 +107,7 @@ class OuterOptimizer:
         self.live = live
         self.config = config
         self.num_coordinates = live.shape[0]
-        # A factor of 0 means a frozen tensor, which has no changes to rescale.
-        self._lr_multipliers = [multiplier for multiplier in lr_multipliers if multiplier.factor]
+        self.lr_multipliers = lr_multipliers
         self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
         self._scratch_folder = scratch_folder
@@ -194,7 +191,7 @@ class OuterOptimizer:
         sum_of_squares = 0.0
         largest_change = 0.0
         for span, local_update in self._iter_local_update():
-            scores = self._divide_by_lr(local_update, span)
+            scores = divide_by_lr(local_update, span, self.lr_multipliers)
             top_k.count(scores)
             sum_of_squares += _sum_squares(scores)
             largest_change = max(largest_change, local_update.max(), -local_update.min())
@@ -224,25 +221,16 @@ class OuterOptimizer:
 
     def _extract_tiles(self, top_k: TiledTopK, fraction: float, momentum: float) -> Iterator[QuantizedDelta]:
         """Yield what each tile sends, and leave the rest of its local update in the live weights."""
+        codebook = DENSE if fraction == 1 else TOP_K
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
-            indices = top_k.select(self._divide_by_lr(local_update, span))
-            sent = compress(local_update, indices, fraction, self.fixed_point_exponent)
+            indices = top_k.select(divide_by_lr(local_update, span, self.lr_multipliers))
+            sent = compress(local_update, indices, codebook, self.fixed_point_exponent)
             keep_remainder_(local_update, sent.indices, sent.dequantize(self.fixed_point_exponent), momentum)
-            sum_of_squares += _sum_squares(self._divide_by_lr(local_update, span))
+            sum_of_squares += _sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
             self.live[span] = self.merged[span] + local_update
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
-
-    def _divide_by_lr(self, changes: Floats, span: slice) -> Floats:
-        """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
-        result = changes.copy()
-        for multiplier in self._lr_multipliers:
-            start = max(multiplier.span.start - span.start, 0)
-            stop = multiplier.span.stop - span.start
-            if stop > 0 and start < len(result):
-                result[start:stop] /= np.float32(multiplier.factor)
-        return result
 
     def _check_scale(self, change: float, max_change: float) -> None:
         """Check by how much the local update has grown in this round. The weights have moved at least that far."""

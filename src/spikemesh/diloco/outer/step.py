@@ -27,7 +27,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.swarm.codec import DENSE, TOP_K, WEIGHT_ONE, QuantizedDelta
+from spikemesh.swarm.codec import WEIGHT_ONE
 
 Floats = npt.NDArray[np.float32]
 
@@ -43,19 +43,6 @@ FULL_WEIGHT_ROUNDS = 5
 """An update counts fully unless the other workers have trained more than this many rounds during its round.
 
 A slow worker publishes less often already. If its updates also counted less, the model would hardly learn its data.
-"""
-
-MIN_SENT_VALUE = 124.0
-"""Half the smallest magnitude in `TOP_K` (the codebook of sparse updates), in units of `2 ** fixed_point_exponent`.
-
-That codebook has no zero, so sending a smaller change would move a parameter that training has left alone.
-"""
-
-MAX_SENT_VALUE = 110.0 * (1 << 20)
-"""The largest magnitude that is sent, in units of `2 ** fixed_point_exponent`.
-
-With the default exponent of -26, this is a weight change of about 1.7. The quantizer rejects slightly larger values, so
-any excess counts as unsent.
 """
 
 
@@ -97,21 +84,6 @@ def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) ->
     warmup = num_rounds / (num_rounds + MOMENTUM_WARMUP_ROUNDS)
     num_senders = estimate_senders(topk_fraction, num_workers)
     return min(1 - 1 / math.cbrt(num_senders), warmup, MAX_MOMENTUM)
-
-
-def compress(
-    values: Floats, indices: npt.NDArray[np.int64], topk_fraction: float, fixed_point_exponent: int
-) -> QuantizedDelta:
-    """Compute `sent`: quantize `values` [A] at the `indices` [K] that top-k selection has chosen."""
-    codebook = DENSE if topk_fraction == 1 else TOP_K
-    floor, limit = np.ldexp([MIN_SENT_VALUE, MAX_SENT_VALUE], fixed_point_exponent).astype(np.float32)
-    selected = np.clip(values[indices], -limit, limit)
-    if codebook is TOP_K:
-        is_sent = np.abs(selected) >= floor
-        if not is_sent.all():
-            indices = indices[is_sent]
-            selected = selected[is_sent]
-    return QuantizedDelta.from_values(selected, indices, len(values), codebook, fixed_point_exponent)
 
 
 def keep_remainder_(local_update: Floats, indices: npt.NDArray[np.integer], sent: Floats, momentum: float) -> None:

@@ -12,6 +12,7 @@ specified in docs/design/wire-format.md.
 # mypy: implicit-reexport
 
 from spikemesh.swarm.codec.buffers import decode_buffers, max_buffer_bytes
+from spikemesh.swarm.codec.compression import MAX_SENT_VALUE, compress
 from spikemesh.swarm.codec.decisions import decode_decision, sign_decision
 from spikemesh.swarm.codec.delta import (
     PackedDelta,

@@ -1,22 +1,41 @@
-"""Turn a batch of guests' updates into one pool.
+"""Turn a batch of guests' updates into one pool. docs/design/pooling.md gives the reason for each step.
 
 Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
-from spikemesh.swarm.codec import PackedDelta, Rejection
+from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, open_delta
 from spikemesh.swarm.crdt import PoolEntry, Update
+from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
+from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, KeyNorm, RecentNorms
+from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
+from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.utils.coordinates import Vector
+from spikemesh.swarm.pooling.remainder import Remainder, WeightsWithPool
+from spikemesh.swarm.pooling.reputations import Reputations
+from spikemesh.swarm.pooling.screening import Measurement, is_harmful, measure_updates
+from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files.scratch import Blob
+
+MAX_GUEST_WEIGHT = 1 / 2
+"""A guest may see its update only a round later. With the weight 1, a lone guest would learn everything twice."""
+
+MIN_VALUES_RATIO = 1 / 16
+"""An update is nearly empty if it has less than this fraction of the values that a worker may send."""
+
+MIN_POOLED_RATIO = 1 / 4
+"""A pool sends no value below this fraction of a typical weighted value, so that a small batch makes a small pool."""
 
 
 class Submitted(NamedTuple):
@@ -43,8 +62,32 @@ class ClosedBatch:
     rejections: tuple[Rejection | None, ...]
 
 
+@dataclass
+class _Candidate:
+    """One update on its way through `close_batch`. It is used unless a step sets its `rejection`."""
+
+    update: Update
+    open_delta: Callable[[], PackedDelta]
+    rejection: Rejection | None = None
+    fingerprint: Fingerprint | None = None
+    """It is None if the update is a copy, which is not remembered again."""
+    measurement: Measurement = field(default_factory=Measurement)
+
+    @property
+    def key(self) -> bytes:
+        return self.update.signer
+
+
 class Aggregator:
-    """One sealer's remainder, and what it knows about its guests. One thread at a time may call its methods."""
+    """One sealer's remainder, and what it knows about its guests. One thread at a time may call its methods.
+
+    Args:
+        rng: Draws the coordinates at which copies are recognized. Guests must not be able to predict it.
+        scratch_folder: Where large temporary files go.
+
+    Attributes:
+        remainder: The part of earlier batches that no pool has published yet. None stands for zeros.
+    """
 
     def __init__(
         self,
@@ -55,33 +98,207 @@ class Aggregator:
         rng: np.random.Generator,
         scratch_folder: Path | None = None,
     ) -> None:
-        raise NotImplementedError
+        self._model = model
+        self._num_coordinates = num_coordinates
+        self._fixed_point_exponent = fixed_point_exponent
+        self._scratch_folder = scratch_folder
+        self._copies = CopyDetector(num_coordinates, model.topk_fraction, rng)
+        self._norms = RecentNorms()
+        self._reputations = Reputations()  # Other threads read it, so it is replaced instead of changed.
+        self.remainder: Remainder | None = None
 
     def observe(self, update: Update, open_delta: Callable[[], PackedDelta] | None, *, is_own: bool) -> None:
         """Learn from an update that counts in the run: the reputations in a pool, and the delta, to know its copies.
 
         Call this for each new update, oldest first. After a start, call it for the newest ones of the history.
         """
-        raise NotImplementedError
+        if update.pool is not None:
+            reputations = self._reputations.copy()
+            reputations.adopt(update.pool, is_own=is_own)
+            self._reputations = reputations
+        if open_delta is not None:
+            self._copies.remember(self._copies.take_fingerprint(open_delta()), is_used=True)
 
     @property
     def guests(self) -> Mapping[bytes, PoolEntry]:
         """The `reputation` and `is_established` of each known key. This snapshot is safe to read from any thread."""
-        raise NotImplementedError
+        return self._reputations.guests
 
     def close_batch(
         self, batch: Sequence[Submitted], theta: Vector, *, num_workers: int, now_s: float, max_tokens: int | None
     ) -> ClosedBatch:
         """Screen, clip, weight and add up `batch`, and compress the sum.
 
+        If the model or the disk raises an error, nothing has changed, and the same batch can be closed again.
+
         Args:
+            batch: The updates in the order of their arrival.
             theta: The merged weights [A].
             num_workers: The number of active workers that the run's records show.
             now_s: A monotonic time, which limits how fast keys become established.
-            max_tokens: What is left of the run's budget, or None if it has none.
+            max_tokens: What is left of the run's budget, or None if it has none. As among members, the update that
+                reaches the budget is the last one that is used.
         """
-        raise NotImplementedError
+        if max_tokens is not None and max_tokens <= 0:
+            return ClosedBatch(entries=(), delta=b"", loss_change=None, rejections=(Rejection.FINISHED,) * len(batch))
+        candidates = [_Candidate(*submitted) for submitted in batch]
+        reputations = self._reputations.copy()
+
+        self._reject_copies(candidates, reputations)
+        self._score(_get_unrejected(candidates), theta, reputations)
+        reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
+        norms = self._reject_useless(_get_unrejected(candidates), reputations)
+        _reject_excess(_get_unrejected(candidates), reputations, max_tokens)
+
+        used = _get_unrejected(candidates)
+        entries: tuple[PoolEntry, ...] = ()
+        delta: Blob = b""
+        loss_change = None
+        if used:
+            remainder, pool = self._add_up(used, num_workers, norms.typical)
+            loss_change = self._test_pool(pool, theta)
+            if loss_change is None:
+                _withhold(used, reputations)
+                self.remainder = None
+            else:
+                entries = _list_entries(used, reputations)
+                delta = pool
+                self.remainder = remainder
+
+        for candidate in candidates:
+            if candidate.fingerprint is not None:
+                self._copies.remember(candidate.fingerprint, is_used=candidate.rejection is None)
+        reputations.forget_oldest()
+        self._reputations = reputations
+        self._norms = norms
+        rejections = tuple(candidate.rejection for candidate in candidates)
+        return ClosedBatch(entries=entries, delta=delta, loss_change=loss_change, rejections=rejections)
 
     def clear_remainder(self) -> None:
         """Forget the part of earlier batches that no pool has published yet."""
-        raise NotImplementedError
+        self.remainder = None
+
+    def _reject_copies(self, candidates: Sequence[_Candidate], reputations: Reputations) -> None:
+        """Reject repeated work. That costs no reputation, because the copier may have been faster than the author."""
+        originals: list[Fingerprint] = []
+        for candidate in sorted(candidates, key=lambda candidate: reputations.rank(candidate.key)):
+            if candidate.update.seq <= reputations.get(candidate.key).seq:
+                candidate.rejection = Rejection.COPY
+                continue
+            fingerprint = self._copies.take_fingerprint(candidate.open_delta())
+            if self._copies.is_copy(fingerprint, originals):
+                candidate.rejection = Rejection.COPY
+                continue
+            originals.append(fingerprint)
+            candidate.fingerprint = fingerprint
+            if candidate.key in reputations.used_elsewhere:
+                reputations.used_elsewhere.remove(candidate.key)
+                candidate.rejection = Rejection.COPY
+
+    def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> None:
+        """Measure all updates with one gradient, and add their scores to their authors' reputations."""
+        if not candidates:
+            return
+        gradient = self._model.compute_gradient(theta)
+        if not is_finite(gradient):  # The merged model is broken, which says nothing about these guests.
+            _reject(candidates, Rejection.WITHHELD)
+            return
+        deltas = [candidate.open_delta for candidate in candidates]
+        measurements = measure_updates(deltas, gradient, self._model.lr_multipliers, self._fixed_point_exponent)
+        min_values = MIN_VALUES_RATIO * self._model.topk_fraction * self._num_coordinates
+        for candidate, measurement in zip(candidates, measurements, strict=True):
+            candidate.measurement = measurement
+            if measurement.num_values < min_values:
+                candidate.rejection = Rejection.EMPTY
+            reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
+
+    def _reject_useless(self, candidates: Sequence[_Candidate], reputations: Reputations) -> RecentNorms:
+        """Reject the updates of keys with a low reputation, and tiny updates. Return the norms with this batch's."""
+        batch_norms = []
+        for candidate in candidates:
+            if reputations.is_reputable(candidate.key):
+                is_established = reputations.get(candidate.key).is_established
+                batch_norms.append(KeyNorm(candidate.key, candidate.measurement.norm, is_established))
+            else:
+                candidate.rejection = Rejection.LOW_REPUTATION
+        norms = self._norms.extend(batch_norms)
+        min_norm = MIN_NORM_RATIO * norms.typical
+        for candidate in _get_unrejected(candidates):
+            if candidate.measurement.norm < min_norm:
+                candidate.rejection = Rejection.EMPTY
+        return norms
+
+    def _add_up(self, used: Sequence[_Candidate], num_workers: int, typical_norm: float) -> tuple[Remainder, Blob]:
+        """Clip, weight and add the updates to a copy of the remainder. Return what is left of it, and the pool."""
+        num_updates = Counter(candidate.key for candidate in used)
+        # The records do not show the keys that this pool is the first to list.
+        member_weight = self._model.compute_weight(max(num_workers, len(num_updates))) / WEIGHT_ONE
+        factors = []
+        typical_values = []
+        for candidate in used:
+            norm = candidate.measurement.norm
+            own_weight = candidate.update.weight / WEIGHT_ONE
+            weight = min(own_weight, member_weight, MAX_GUEST_WEIGHT, 1 / num_updates[candidate.key])
+            factor = weight * min(1.0, MAX_NORM_RATIO * typical_norm / norm)
+            factors.append(factor)
+            typical_values.append(factor * norm / math.sqrt(candidate.measurement.num_values))
+
+        remainder = Remainder(self._num_coordinates, self._fixed_point_exponent, self._scratch_folder, self.remainder)
+        remainder.add([candidate.open_delta for candidate in used], factors)
+        fraction = compute_pool_fraction(self._model.topk_fraction)
+        min_value = MIN_POOLED_RATIO * float(np.median(typical_values))
+        return remainder, remainder.extract_pool(fraction, min_value, self._model.lr_multipliers)
+
+    def _test_pool(self, pool: Blob, theta: Vector) -> float | None:
+        """Return how the encoded `pool` changes the loss, or None if it must be withheld."""
+        delta = open_delta(pool, num_coordinates=self._num_coordinates)
+        before, after = self._model.compare_losses(theta, WeightsWithPool(theta, delta, self._fixed_point_exponent))
+        return None if is_harmful(before, after) else float(np.mean(after - before))
+
+
+def _get_unrejected(candidates: Sequence[_Candidate]) -> list[_Candidate]:
+    return [candidate for candidate in candidates if candidate.rejection is None]
+
+
+def _reject(candidates: Sequence[_Candidate], rejection: Rejection) -> None:
+    for candidate in candidates:
+        candidate.rejection = rejection
+
+
+def _reject_excess(candidates: Sequence[_Candidate], reputations: Reputations, max_tokens: int | None) -> None:
+    """Reject what exceeds the new keys' share, the entries of one pool or the budget. The best keys go first."""
+    ranked = sorted(candidates, key=lambda candidate: reputations.rank(candidate.key))
+    new = [candidate for candidate in ranked if not reputations.get(candidate.key).is_established]
+    num_allowed = reputations.take_room(len(ranked) - len(new), len(new))
+    _reject(new[num_allowed:], Rejection.NEW_KEY_LIMIT)
+
+    keys: set[bytes] = set()
+    num_tokens = 0
+    for candidate in _get_unrejected(ranked):
+        if max_tokens is not None and num_tokens >= max_tokens:
+            candidate.rejection = Rejection.FINISHED
+        elif candidate.key not in keys and len(keys) == MAX_POOL_ENTRIES:
+            candidate.rejection = Rejection.NEW_KEY_LIMIT
+        else:
+            keys.add(candidate.key)
+            num_tokens += candidate.update.num_tokens
+
+
+def _withhold(used: Sequence[_Candidate], reputations: Reputations) -> None:
+    _reject(used, Rejection.WITHHELD)
+    if not all(reputations.get(candidate.key).is_established for candidate in used):
+        reputations.penalize_new_keys(len(used))
+
+
+def _list_entries(used: Sequence[_Candidate], reputations: Reputations) -> tuple[PoolEntry, ...]:
+    """List the keys whose updates are used, and as many of the demoted keys as fit."""
+    entries: dict[bytes, PoolEntry] = {}
+    for candidate in used:
+        entry = entries.get(candidate.key) or reputations.get(candidate.key)
+        entries[candidate.key] = msgspec.structs.replace(
+            entry, num_updates=entry.num_updates + 1, num_tokens=entry.num_tokens + candidate.update.num_tokens
+        )
+    for key in sorted(reputations.demoted - entries.keys())[: MAX_POOL_ENTRIES - len(entries)]:
+        entries[key] = reputations.get(key)
+    reputations.demoted -= entries.keys()
+    return tuple(entries[key] for key in sorted(entries))

@@ -16,7 +16,14 @@ from spikemesh.utils.coordinates.table import (
     TensorSpec,
     get_initial_shapes,
 )
-from spikemesh.utils.coordinates.vector import TILE_COORDINATES, LrMultiplier, Vector, is_finite, iter_tiles
+from spikemesh.utils.coordinates.vector import (
+    TILE_COORDINATES,
+    LrMultiplier,
+    Vector,
+    divide_by_lr,
+    is_finite,
+    iter_tiles,
+)
 
 __all__ = [
     "BUFFER_PREFIX",
@@ -31,6 +38,7 @@ __all__ = [
     "compute_chunk_sizes",
     "compute_merkle_root",
     "count_chunks",
+    "divide_by_lr",
     "find_chunk_bounds",
     "get_initial_shapes",
     "is_finite",

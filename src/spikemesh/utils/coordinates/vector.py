@@ -5,7 +5,7 @@ A *coordinate* is an index into the vector, and a *tile* is a slice of about a m
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -35,6 +35,20 @@ class LrMultiplier(NamedTuple):
 
     span: slice
     factor: float
+
+
+def divide_by_lr(
+    changes: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier]
+) -> npt.NDArray[np.float32]:
+    """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
+    result = changes.copy()
+    for multiplier in multipliers:
+        start = max(multiplier.span.start - span.start, 0)
+        stop = multiplier.span.stop - span.start
+        # A factor of 0 means a frozen tensor, which has no changes to rescale.
+        if multiplier.factor and stop > 0 and start < len(result):
+            result[start:stop] /= np.float32(multiplier.factor)
+    return result
 
 
 def iter_tiles(num_coordinates: int) -> Iterator[slice]:

@@ -1,0 +1,32 @@
+"""Measure a public run, whose sealers pool the updates of their guests.
+
+The parts are:
+
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+
+from benchmarks.common.cache import add_rerun_option
+from benchmarks.common.report import Report
+
+PARTS: dict[str, Callable[[Report], None]] = {}
+"""Each part is a function of a module in `public_run_parts`, and has a line in the docstring above.
+
+A part that caches its runs finds the option `--rerun` in `report.arguments.rerun`.
+"""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    add_rerun_option(parser)
+    arguments = parser.parse_known_args()[0]
+    exit_code = 0
+    for part in arguments.part or PARTS:
+        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        PARTS[part](report)
+        exit_code |= report.finish(part)
+    return exit_code

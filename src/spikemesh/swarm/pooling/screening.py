@@ -1,0 +1,80 @@
+"""Score all updates of a batch with one gradient (Zeno++, Xie et al. 2020), and test a whole pool by its loss.
+
+Shape letters: A is the number of trainable parameters, and S the number of sequences or batches in a sample.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.swarm.pooling.deltas import OpenDelta, iter_passes, read_tile
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr
+
+MAX_SCORE = 2.0
+"""Scores are capped at plus or minus this, so that no single update can make or ruin a reputation."""
+
+MAX_STANDARD_ERRORS = 3.0
+MAX_LOSS_RISE = 0.01
+"""A pool is harmful if it raises the loss by more than this many standard errors, and by more than this fraction."""
+
+
+@dataclass
+class Measurement:
+    """Sums over the values `d` of one update, and the gradient `g` at the same coordinates.
+
+    Attributes:
+        num_values: The number of values that are not zero.
+        squared_norm: The sum of the squares of `d`, each divided by its learning-rate multiplier.
+        descent: The sum of `-g * d`, which is to first order how much the update lowers the loss.
+        variance: The sum of `(g * d) ** 2`, which is the variance of `descent` if the signs of `d` are random.
+    """
+
+    num_values: int = 0
+    squared_norm: float = 0.0
+    descent: float = 0.0
+    variance: float = 0.0
+
+    @property
+    def norm(self) -> float:
+        return math.sqrt(self.squared_norm)
+
+    @property
+    def score(self) -> float:
+        """The descent in standard deviations of noise. It does not depend on the scale of `g` or of `d`."""
+        if not self.variance:
+            return 0.0
+        return max(-MAX_SCORE, min(self.descent / math.sqrt(self.variance), MAX_SCORE))
+
+
+def measure_updates(
+    deltas: Sequence[OpenDelta], gradient: Vector, lr_multipliers: Sequence[LrMultiplier], fixed_point_exponent: int
+) -> list[Measurement]:
+    """Compare each delta with the finite `gradient` [A]."""
+    measurements = [Measurement() for _ in deltas]
+    for span, group in iter_passes(deltas, gradient.shape[0]):
+        slopes = gradient[span]
+        inverse_lrs = divide_by_lr(np.ones(len(slopes), np.float32), span, lr_multipliers)
+        for position, delta in group.items():
+            indices, sent = read_tile(delta, span, fixed_point_exponent)
+            values = sent.astype(np.float64)
+            products = slopes[indices] * values
+            measurement = measurements[position]
+            measurement.num_values += int(np.count_nonzero(values))
+            measurement.squared_norm += float(np.square(values * inverse_lrs[indices]).sum())
+            measurement.descent -= float(products.sum())
+            measurement.variance += float(np.square(products).sum())
+    return measurements
+
+
+def is_harmful(before: npt.NDArray[np.float64], after: npt.NDArray[np.float64]) -> bool:
+    """Return whether the losses [S] `after` a pool exceed those `before` it by well more than noise."""
+    if not (np.isfinite(before).all() and np.isfinite(after).all()):
+        return True
+    changes = after - before
+    standard_error = changes.std(ddof=1) / math.sqrt(len(changes)) if len(changes) > 1 else 0.0
+    return bool(changes.mean() > max(MAX_STANDARD_ERRORS * standard_error, MAX_LOSS_RISE * abs(before.mean())))
