@@ -81,8 +81,8 @@ class Code(StrEnum):
     SEALER_ROLE_LOST = auto()
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
-    GUEST_UPDATE_JUDGED = auto()
-    GUEST_VALIDATION_FAILED = auto()
+    BATCH_CLOSED = auto()
+    POOLING_FAILED = auto()
 
     # Events of buckets
     BUCKET_WAS_EMPTY = auto()
@@ -112,7 +112,7 @@ class Code(StrEnum):
     RAN_OUT_OF_MEMORY = auto()
     JOINED_WITH_OTHER_DATA = auto()
     OWN_UPDATE_WITHHELD = auto()
-    OWN_UPDATE_REFUSED = auto()
+    OWN_UPDATE_UNUSED = auto()
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
     RUN_REOPENED = auto()
@@ -182,7 +182,6 @@ class Code(StrEnum):
     PAUSED_WHILE_BUSY = auto()
     PAUSED_NOT_MEMBER = auto()
     PAUSED_BUDGET_FULL = auto()
-    PAUSED_FOR_VERDICT = auto()
     PAUSED_FOR_DATA = auto()
 
     # Conditions: what else the node is doing

@@ -174,7 +174,7 @@ class StepHook:
         self._worker.end_round()
         participation = self._rounds.measure_participation()
         self._estimate.num_workers = participation.num_workers
-        ended = self._learner.end_round(participation)
+        ended = self._learner.end_round(participation, is_guest=self._rounds.is_guest)
         self.is_publishing = True
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))

@@ -88,7 +88,7 @@ class EndedRound:
     summary: RoundSummary
     step: int
     num_tokens: int
-    is_last: bool
+    is_dense: bool
     inner_state: Tensors
     """The state of the model's inner optimizer at the end of the round."""
 
@@ -192,18 +192,21 @@ class Learner:
         self.model.note_new_weights()
         self._is_updating_model = False
 
-    def end_round(self, participation: Participation) -> EndedRound:
-        """Start the next round, and return the one that has ended. Pass it to `compute_update`."""
+    def end_round(self, participation: Participation, *, is_guest: bool = False) -> EndedRound:
+        """Start the next round, and return the one that has ended. Pass it to `compute_update`.
+
+        A guest's update has no buffers and is never dense, because a sealer would reject either.
+        """
         self.update_model()  # The mirror needs the round's last steps.
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
         # With a mirror, the inner optimizer takes further steps before its state is saved.
         inner_state = self.model.state(copy=self.mirror is not None)
         ended = EndedRound(
             participation=participation,
-            summary=summary,
+            summary=summary._replace(buffers=b"") if is_guest else summary,
             step=self.step,
             num_tokens=self.round_tokens,
-            is_last=self.is_finishing,
+            is_dense=self.is_finishing and not is_guest,  # No round follows that could send the rest.
             inner_state=inner_state,
         )
         self.round_steps = 0
@@ -252,7 +255,7 @@ class Learner:
         result = self.outer.compute_update(
             ended.participation.num_workers,
             ended.participation.staleness,
-            is_dense=ended.is_last,  # No round follows that could send the rest.
+            is_dense=ended.is_dense,
             max_change=ended.summary.max_change,
             evaluate=self._evaluate_live_weights if self.can_evaluate else None,
             num_tokens=ended.num_tokens,

@@ -213,8 +213,8 @@ async def run_loop(
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
     except BaseException:
-        # A background job may be waiting for a loss from the loop, for the end of a pause, or for a sealer's verdict
-        # on a guest's update. End those waits, because `jobs.close` waits for the job.
+        # A background job may be waiting for a loss from the loop, or for the end of a pause. End those waits,
+        # because `jobs.close` waits for the job.
         learner.loss_requests.close()
         worker.rounds.stop()
         raise

@@ -210,6 +210,7 @@ async def run_node(
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()
             await until(_run_tasks(session, contact, training, needs_new_key, was_sealer=was_sealer))
+            await session.node.hand_over()
             await _upload_last_updates(session.node)
             if not needs_new_key.is_set():
                 session.report_stop()

@@ -9,8 +9,9 @@ these parts:
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged files.
 - `Service` answers requests from peers.
-- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `GuestValidator` tests the
-  updates of *guests*, who have no invite.
+- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `Pooler` adds up the updates
+  of *guests*, who have no invite.
+- On a guest, `Submitter` delivers its updates to a sealer.
 - With the admin key, `Admin` signs decisions.
 
 Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
@@ -28,7 +29,7 @@ from functools import partial
 from spikemesh import __version__
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload, give_up_after, run_in_thread
-from spikemesh.swarm.codec import Hello, Verdict, is_valid_proof, sign_proof
+from spikemesh.swarm.codec import Hello, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
@@ -37,6 +38,8 @@ from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
 from spikemesh.swarm.roles.late_reset import reseal_on_reset
+from spikemesh.swarm.roles.pooler import Pooler
+from spikemesh.swarm.roles.submitter import Submitter
 from spikemesh.swarm.roles.scorer import Score, Scorer
 from spikemesh.swarm.roles.sealer import Sealer
 from spikemesh.swarm.sync.admission import Admission
@@ -68,6 +71,9 @@ NON_MEMBER_TIMEOUT_S = 3.0
 
 It is short, so that a stalling non-member cannot delay an admin who has started the node to ban it.
 """
+
+HAND_OVER_TIMEOUT_S = 15.0
+"""How long a stopping guest or sealer waits for others to download its last update or pool."""
 
 GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
@@ -145,6 +151,8 @@ class Node:
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
+        self.pooler = Pooler(self.context, pooling) if pooling is not None and ledger.genesis.is_public else None
+        self.context.pooler = self.pooler
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         self.gossip = GossipBackend(
@@ -158,6 +166,7 @@ class Node:
         self.backends: list[SyncBackend] = [self.gossip]
         """The sync backends. Add any others before calling `run`."""
         self.buckets: list[BucketBackend] = []
+        self.submitter = Submitter(self.context, self.backends, lambda: self.role == "guest")
         self.handler = Service(self.context, self.gossip, self.peers)
 
     @property
@@ -196,7 +205,8 @@ class Node:
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            for part in (*self.backends, self.catch_up, self.repair, self.sealer, self.scorer, self.context.validator):
+            roles = (self.sealer, self.scorer, self.pooler, self.submitter)
+            for part in (*self.backends, self.catch_up, self.repair, *roles):
                 if part is not None:
                     group.create_task(part.run())
 
@@ -214,13 +224,15 @@ class Node:
         """
         return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
 
-    async def submit(self, record: Record) -> Verdict | None:
-        """Submit this guest's update, whose delta must be stored. Return None if no sealer is reachable."""
-        for backend in self.backends:
-            verdict = await backend.submit(record)
-            if verdict is not None:
-                return verdict
-        return None
+    async def hand_over(self) -> None:
+        """Before a clean stop, let a guest deliver its last update and a sealer publish its batch, in limited time.
+
+        Call this after `run` was canceled, while the transport still answers requests.
+        """
+        await self.submitter.flush(HAND_OVER_TIMEOUT_S)
+        if self.pooler is not None and await self.pooler.close_batch():
+            async with give_up_after(HAND_OVER_TIMEOUT_S):
+                await self.wait_until_fetched()
 
     def has_delivered(self) -> bool:
         """Return whether another member or a bucket is known to have this node's decisions and manifest."""
@@ -303,6 +315,10 @@ class Node:
         With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
+        await self.submitter.flush(self._fetch_timeout_s)
+        await self.submitter.wait_for_pool(self._fetch_timeout_s)
+        if self.pooler is not None:
+            await self.pooler.close_batch()
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
         polls = [bucket.sync() for bucket in self.buckets]
         await asyncio.gather(self._exchange_briefly(self._drop_departed(self.find_members())), *polls)

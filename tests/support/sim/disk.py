@@ -108,8 +108,13 @@ class MemoryBucket:
         return "bucket in memory"
 
     def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
-        entries = ((path.rpartition("/"), len(data)) for path, data in self.objects.items())
-        return sorted((name, size) for (parent, _, name), size in entries if parent == folder and name > after)[:limit]
+        prefix = f"{folder}/" if folder else ""
+        entries = {}
+        for path, data in self.objects.items():
+            if path.startswith(prefix):
+                name, is_subfolder, _ = path.removeprefix(prefix).partition("/")
+                entries[name] = 0 if is_subfolder else len(data)
+        return sorted((name, size) for name, size in entries.items() if name > after)[:limit]
 
     def get(self, name: str, *, max_bytes: int) -> bytes | None:
         data = self.objects.get(name)

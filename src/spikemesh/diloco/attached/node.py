@@ -46,7 +46,7 @@ QUIET_EXIT_S = 5.0
 """A longer wait for other nodes on exit is logged."""
 
 MAX_BLOCKED_AFTER_ERROR_S = 10.0
-"""The longest that an error in the loop waits for permission to publish, such as a sealer's verdict."""
+"""The longest that an error in the loop waits for permission to publish, such as room in the disk budget."""
 
 INTERRUPTED = "the training loop was interrupted while its weights were replaced"
 

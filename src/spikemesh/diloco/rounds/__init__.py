@@ -5,7 +5,6 @@ Start with `worker.Worker`, which serves one training loop with the other module
     participation: Estimates how many workers train, and how far they are ahead.
     progress: Estimates how much of the budget the swarm has trained, for the learning rate.
     saved_state: The files that hold the training state.
-    submission: Submits a guest's update to the sealers.
     throughput: Measures the speed of training.
     regressions: Notices that the merged model has become worse.
 """

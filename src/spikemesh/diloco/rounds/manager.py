@@ -1,7 +1,7 @@
 """Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
 
 After a round, a member publishes a *record*, which is its signed update. A guest, which has no invite, instead submits
-the record to a sealer, and waits for the verdict on whether it counts. The `StepHook` of the training loop calls
+the record to a sealer, which its node does in the background. The `StepHook` of the training loop calls
 `start` once, `take_weights` whenever it wants the merged weights, and `measure_participation`, `save_next_state` and
 `publish` at the end of each round.
 
@@ -33,7 +33,6 @@ from blake3 import blake3
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
-from spikemesh.diloco.rounds.submission import submit_until_decided
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.run.pause import find_role_pause
@@ -62,9 +61,9 @@ no time for training.
 
 
 class Unpublished(NamedTuple):
-    """How many updates were withheld or refused, and the reason and the round (from 1) of the last one.
+    """How many updates were withheld, and the reason and the round (from 1) of the last one.
 
-    `num_in_a_row` counts the consecutive rounds up to that one whose updates were all withheld or refused.
+    `num_in_a_row` counts the consecutive rounds up to that one whose updates were all withheld.
     """
 
     num_updates: int = 0
@@ -112,7 +111,8 @@ class RoundManager:
         self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
         """Each worker's number of updates at the start of the previous round and of the current round."""
-        self._is_guest = False  # The node's role when the last round ended.
+        self.is_guest = False
+        """Whether the node was a guest when the last round ended."""
 
     @property
     def rollback_id(self) -> int:
@@ -146,8 +146,8 @@ class RoundManager:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether training is finished, paused or waiting for another node, instead of waiting for local work."""
-        return self.is_finished or self._ledger.submission is not None or bool(self.get_pause_reason())
+        """Whether training is finished or paused, instead of waiting for local work."""
+        return self.is_finished or bool(self.get_pause_reason())
 
     @property
     def has_new_weights(self) -> bool:
@@ -179,10 +179,8 @@ class RoundManager:
             make_folder(self._folder)
         theta = self._materialize(self._ledger.replica)
         self._read_position()
-        # The newest state may belong to an update that the run does not have, because it was refused or dropped.
-        submission = self._ledger.submission
-        first_seq = max(self._seq, 0 if submission is None else submission.body.seq)
-        self._seq = self._states.find_first(first_seq)
+        # The newest state may belong to an update that the run does not have, because it was dropped.
+        self._seq = self._states.find_first(self._seq)
         self.is_started = True
         return theta
 
@@ -209,7 +207,13 @@ class RoundManager:
         own_id = self._node.id
         latest = records.get_latest(own_id)
         self.num_completed = 0 if latest is None else latest.round
-        self._seq = _find_max_seq(records, own_id)
+        self._seq = records.find_max_seq(own_id)
+        submitted = self._ledger.outbox.newest
+        if submitted is not None and submitted.body.signer == own_id and submitted.body.seq >= self._seq:
+            # A guest's newest updates may be in no pool, and their numbers must not be used again.
+            self._seq = submitted.body.seq
+            if submitted.body.rollback_id == self.rollback_id:
+                self.num_completed = submitted.body.round
         activity = count_activity(records)
         self._round_starts = (activity, activity)
 
@@ -237,7 +241,7 @@ class RoundManager:
             self._waiting.cancel()
 
     async def wait_until_ready(self) -> None:
-        """Wait for the verdict on a guest's last update, and while training is paused."""
+        """Wait while training is paused."""
         if self.is_stopping:
             return
         self._waiting = asyncio.ensure_future(self._wait_until_ready())
@@ -246,8 +250,6 @@ class RoundManager:
             self._waiting.result()
 
     async def _wait_until_ready(self) -> None:
-        if self._ledger.submission is not None:
-            await self._wait_for_verdict(self._ledger.submission)
         while not self.is_finished and (reason := self.get_pause_reason()):
             self.pause_reason = reason
             await self._node.clock.sleep(PAUSE_POLL_S)
@@ -255,7 +257,7 @@ class RoundManager:
 
     def measure_participation(self) -> Participation:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
-        self._is_guest = self._node.role == "guest"
+        self.is_guest = self._node.role == "guest"
         activity = count_activity(self._ledger.records)
         participation = self._estimate_participation(activity)
         self._round_starts = (self._round_starts[1], activity)
@@ -280,8 +282,8 @@ class RoundManager:
         """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
         node = self._node
         record = sign_record(self._make_update(result), node.context.identity.private_key)
-        if self._is_guest:
-            await node.admission.change(self._ledger.set_submission, record, result.delta)
+        if self.is_guest:
+            await node.submitter.add(record, result.delta)
         elif await node.publish(record, result.delta):
             self._published[record.id] = record.body.seq
             if len(self._published) > COPY_CHECK_UPDATES:
@@ -293,14 +295,12 @@ class RoundManager:
     async def withhold(self, reason: str) -> None:
         """Count a round whose update has failed the self-check."""
         self.num_completed += 1
-        self._count_unpublished(f"withheld, because {reason}", self.num_completed)
+        last = self.unpublished
+        num_in_a_row = last.num_in_a_row + 1 if self.num_completed == last.round + 1 else 1
+        description = f"withheld, because {reason}"
+        self.unpublished = Unpublished(last.num_updates + 1, description, self.num_completed, num_in_a_row)
         text = f"withheld this round's update and went back to the merged weights, because {reason}"
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
-
-    def _count_unpublished(self, reason: str, round: int) -> None:
-        last = self.unpublished
-        num_in_a_row = last.num_in_a_row + 1 if round == last.round + 1 else 1
-        self.unpublished = Unpublished(last.num_updates + 1, reason, round, num_in_a_row)
 
     def _make_update(self, result: RoundResult) -> Update:
         return Update(
@@ -322,17 +322,6 @@ class RoundManager:
             loss_change=result.loss_change,
             disagrees=result.disagrees,
         )
-
-    async def _wait_for_verdict(self, record: Record) -> None:
-        def report_pause(reason: Notice) -> None:
-            self.pause_reason = reason
-
-        refusal = await submit_until_decided(self._node, record, report_pause)
-        if refusal is not None:
-            self._count_unpublished(f"refused: {refusal}", record.body.round)
-            text = f"a sealer refused this round's update: {refusal}"
-            self._node.events.emit(Notice.warning(Code.OWN_UPDATE_REFUSED, text, reason=refusal))
-        await self._node.admission.change(self._ledger.set_submission, None)
 
     async def check_for_copy(self) -> None:
         """Raise `DuplicateKey` if another process has published with this key since this process began to.
@@ -375,11 +364,3 @@ class RoundManager:
     @property
     def _states(self) -> SavedStates:
         return SavedStates(self._folder, self.rollback_id)
-
-
-def _find_max_seq(records: RecordSet, key: bytes) -> int:
-    """Return the highest sequence number that `key` has used, even in an update that was removed."""
-    # A tally is a manifest's summary of one worker's sealed updates.
-    tally = records.manifest.tallies.workers.get(key)
-    numbers = [record.body.seq for record in records.tail.values() if record.body.worker == key]
-    return max([0 if tally is None else tally.max_seq, *numbers])

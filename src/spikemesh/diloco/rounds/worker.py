@@ -201,7 +201,6 @@ class Worker:
             yield Notice.warning(Code.LOSS_NOT_FINITE, "the training loss is not finite", hint=hint)
         unpublished = self.rounds.unpublished
         if unpublished.num_updates:
-            # Recent means the last two rounds, because a guest's very last update may still await its verdict.
             is_recent = unpublished.round >= self.rounds.num_completed - 1
             if is_recent and unpublished.num_in_a_row >= MIN_FRUITLESS_ROUNDS:
                 # Such rounds use no budget, so a worker that is alone would otherwise train forever without a word.

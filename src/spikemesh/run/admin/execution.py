@@ -48,7 +48,7 @@ SYNC_TIMEOUT_S = 1800.0
 """The same for a command that only syncs and seals."""
 
 NUM_SYNC_PEERS = 3
-MAX_VALIDATION_PASSES = 16
+MAX_POOLING_PASSES = 16
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,7 +112,7 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     async with give_up_after(timeout_s) as bucket_timeout:
         await _sync_with_buckets(node)
         if command.should_seal:
-            await _validate_submissions(node)
+            await _pool_submissions(node)
     refuse_if_damaged(node.ledger)
 
     lacks_manifest = node.catch_up.highest_offered > node.ledger.records.rank
@@ -219,11 +219,15 @@ async def _sync_with_buckets(node: Node) -> None:
         await bucket.sync(upload_all=node.context.is_member or node.admin is not None)
 
 
-async def _validate_submissions(node: Node) -> None:
-    """Validate what guests have left in the buckets, and upload the verdicts."""
-    validator = node.context.validator
-    for _ in range(MAX_VALIDATION_PASSES):
-        if validator is None or not node.buckets or not validator.num_queued:
-            return
-        await validator.wait_until_idle()
+async def _pool_submissions(node: Node) -> None:
+    """Pool the updates that guests have left in the buckets, and write their receipts."""
+    pooler = node.pooler
+    if pooler is None or not node.buckets:
+        return
+    await pooler.wait_until_started()
+    for _ in range(MAX_POOLING_PASSES):
         await _sync_with_buckets(node)
+        if not pooler.queue.num_updates:
+            return
+        await pooler.wait_for_downloads()
+        await pooler.close_batch()

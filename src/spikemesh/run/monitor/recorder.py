@@ -93,8 +93,6 @@ class Recorder:
         node = self._node
         worker = self._get_statistics().worker
         refused = Counter({node.id.hex(): worker.num_unpublished if worker else 0})
-        if node.context.validator is not None:
-            refused.update({key.hex(): count for key, count in node.context.validator.num_refused.items()})
         return MemberList(
             num_refused=dict((self._refused_before + refused).most_common(256)),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},

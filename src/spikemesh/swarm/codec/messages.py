@@ -6,7 +6,7 @@
     SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
     GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
-    Submission       Verdict         ask a sealer to validate a guest's update
+    Submission       Receipt         offer a guest's update to a sealer
     any request      Refusal         decline the request
 
 The *genesis* is a run's definition, and a *record* is a signed update. A *blob* is large data, such as a delta, that is
@@ -54,6 +54,7 @@ MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
+MAX_OUTCOMES = 16
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))  # Printable ASCII, without the space.
 PORTS = frozenset(map(str, range(1, 65_536)))
@@ -168,20 +169,41 @@ class Rejection(StrEnum):
     NEW_KEY_LIMIT = "new key limit"
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
     WITHHELD = "withheld"
-    """The whole pool would have raised the loss."""
+    """The whole pool was not published, because it would have raised the loss or the sealer could not check it."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
-    """Asks a sealer to validate a guest's update. The guest repeats it until the verdict is final."""
+    """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta."""
 
     record: EncodedRecord
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag="verdict"):
-    """The state of a submission. `reason` explains a refusal or a delay, and is untrusted text."""
+class Outcome(msgspec.Struct, frozen=True, array_like=True):
+    """What has become of the guest's update with this sequence number. Without a `rejection`, a pool has used it."""
 
-    state: Literal["pending", "accepted", "refused"]
-    reason: Annotated[str, Meta(max_length=MAX_TEXT_CHARS)] = ""
+    seq: Counter
+    rejection: Rejection | None
+
+
+SubmissionState = Literal["downloading", "queued", "judged", "later", "full"]
+
+
+class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
+    """The reply to `Submission`.
+
+    Attributes:
+        seq: The sequence number of the submitted update.
+        state: "downloading" while the guest must keep the delta, and "queued" once the sealer has it. "judged" if
+            `outcomes` says whether the update was used or rejected. "later" if the batch has enough updates of this
+            guest, and "full" if it has no place for this guest, which may then try another sealer.
+        retry_s: When the open batch will have closed, or else when to ask again, in seconds from now.
+        outcomes: What has become of this guest's recent updates, oldest first.
+    """
+
+    seq: Counter
+    state: SubmissionState
+    retry_s: Annotated[float, Meta(ge=0, le=600)]
+    outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
@@ -217,7 +239,7 @@ _NonSyncMessage = (
     | GetPartHashes
     | PartHashes
     | Submission
-    | Verdict
+    | Receipt
     | Refusal
 )
 Message = _NonSyncMessage | SyncMessage

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
-from spikemesh.swarm.codec import decode_stored_record, max_delta_bytes
+from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import (
@@ -49,6 +49,7 @@ from spikemesh.swarm.crdt.tallies import count_delta_bytes
 from spikemesh.swarm.ledger.archive import Archive
 from spikemesh.swarm.ledger.chunks import WeightsView
 from spikemesh.swarm.ledger.database_state import TALLIES_KEY, SavedLedger, encode_tallies, encode_totals
+from spikemesh.swarm.ledger.outbox import OUTBOX_KEY, Outbox
 from spikemesh.swarm.ledger.pending_manifest import Staging
 from spikemesh.swarm.ledger.pins import Review, SumCheck, review_change
 from spikemesh.swarm.ledger.recent_replicas import RecentReplicas
@@ -76,8 +77,6 @@ NUM_WATCHED_DELTAS = 1024
 The archive can hold a million deltas, which are too many to look for in every check.
 """
 
-SUBMISSION_KEY = "submission"
-
 
 class Ledger:
     """A replica backed by a store on disk.
@@ -96,8 +95,8 @@ class Ledger:
         budget_bytes: Total size of the deltas to keep.
 
     Attributes:
-        submission: On a guest (a worker without an invite), its update that a sealer has yet to test. The delta is
-            stored, although the update is not in the replica.
+        outbox: On a guest (a worker without an invite), its updates that no sealer has downloaded yet. Their deltas are
+            stored, although the updates are not in the replica.
         before_change: Called just before decisions or a manifest take effect, with the old replica and the result of
             checking the new sum. The node uses it to save the old model as a *restore point*, to which the admin can
             return.
@@ -133,8 +132,7 @@ class Ledger:
         # Read the database. If it has no run id, the node is new or has lost its database.
         if store.get_value(RUN_KEY) is None:
             rebuild_database(store, genesis, run_id)
-        wire = store.get_value(SUBMISSION_KEY)
-        self.submission = decode_stored_record(wire, run_id=run_id) if wire else None
+        self.outbox = Outbox.decode(store.get_value(OUTBOX_KEY), run_id)
         saved = SavedLedger.read(store)
         self.stored_records = saved.recover_records(genesis, run_id, self.index)
         """The record set that the database holds. It differs from `records` only after files were lost.
@@ -218,13 +216,23 @@ class Ledger:
         self.collect_garbage()  # The tail has grown, which leaves less of the disk budget for the archive.
         return new
 
-    def set_submission(self, record: Record | None, delta: Blob = b"") -> None:
-        """Store this guest's update and its delta until there is a verdict. None deletes them."""
-        if record is not None:
-            self.store.blobs.put_verified(record.body.delta_hash, delta)
-        self.store.set_value(SUBMISSION_KEY, b"" if record is None else record.wire)
-        self.submission = record
-        self.collect_garbage()
+    def add_to_outbox(self, record: Record, delta: Blob, keep: Record | None = None) -> list[Record]:
+        """Store this guest's update and its delta. It replaces all unsent updates but `keep`, which are returned."""
+        self.store.blobs.put_verified(record.body.delta_hash, delta)
+        old = self.outbox.unsent
+        kept = [other for other in old if other == keep]
+        self._set_outbox(Outbox(record, (*kept, record)))
+        return [other for other in old if other != keep]
+
+    def remove_from_outbox(self, record: Record) -> None:
+        """Delete an unsent update and its delta, because it was delivered or can no longer count."""
+        self._set_outbox(Outbox(self.outbox.newest, tuple(other for other in self.outbox.unsent if other != record)))
+
+    def _set_outbox(self, outbox: Outbox) -> None:
+        old = self.outbox
+        self.store.set_value(OUTBOX_KEY, outbox.encode())
+        self.outbox = outbox
+        self.collect_garbage(record.body.delta_hash for record in old.unsent)
 
     def recompute(self) -> bool:
         """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them."""
@@ -463,9 +471,7 @@ class Ledger:
     def _list_kept(self) -> set[bytes]:
         """Return the blobs to keep, besides those of the archive and of a download."""
         kept = {self.genesis.init_hash, *list_required(self.stored_records)}
-        submission = self.submission
-        if submission is not None:
-            kept.add(submission.body.delta_hash)
+        kept.update(record.body.delta_hash for record in self.outbox.unsent)
         return kept
 
     def _start_archive(self) -> None:

@@ -5,7 +5,9 @@ Modules:
     sealer: A sealer signs manifests.
     scorer: A sealer scores the merged model for the validation curve.
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
-    guest_validator: In a public run, a sealer also tests the updates of *guests*, the workers without an invite.
+    pooler: In a public run, a sealer also publishes the updates of *guests*, the workers without an invite, as pools.
+    guest_queue, guest_places, guest_log: Which of those updates a sealer takes, and what has become of them.
+    submitter: A guest delivers its updates to a sealer.
 """
 
 from typing import Literal

@@ -23,13 +23,12 @@ The node downloads the blobs from `source`. That is a peer's address, or any obj
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from spikemesh.swarm.clock import Clock, Offload
-from spikemesh.swarm.codec import Verdict
+from spikemesh.swarm.codec import Receipt
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
@@ -51,15 +50,15 @@ class SyncBackend(Protocol):
     def announce_switch(self) -> None:
         """Note that the node has switched to new decisions or a new manifest. A backend that polls may ignore this."""
 
-    async def submit(self, record: Record) -> Verdict | None:
-        """Take this node's update to a sealer's `Validator`, because this node is a guest and may not publish it.
+    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
+        """Take this node's update to the `GuestInbox` of the sealer with this key, because this node is a guest.
 
-        The node repeats the call until the update counts or is refused, so do not wait for the sealer's test. The
-        update's delta is in the node's store.
+        The node repeats the call until the sealer has downloaded the delta, which is in the node's store. So do not
+        wait for that download.
 
         Returns:
-            A verdict whose `state` is "pending", "accepted" or "refused". None if this backend reaches no sealer or
-            does not carry guests' updates, in which case the node tries its next backend.
+            The sealer's receipt. None if this backend does not reach that sealer or does not carry guests' updates, in
+            which case the node tries the next sealer, and then its next backend.
         """
 
     def has_delivered(self, records: RecordSet) -> bool:
@@ -70,31 +69,25 @@ class SyncBackend(Protocol):
         """
 
 
-class Validator(Protocol):
-    """Tests guests' updates on held-out data, and publishes those that pass. `GuestValidator` implements it.
-
-    A *guest* is a worker without an invite in a public run. On a sealer, a backend hands guests' updates to `submit`.
-    """
-
-    num_refused: Counter[bytes]
-    """The number of refused updates, by the guest's public key."""
+class GuestInbox(Protocol):
+    """Where a sealer's backends hand in the updates of *guests*, the workers without an invite. See `Pooler`."""
 
     @property
     def is_active(self) -> bool:
-        """Whether this node is a sealer that can measure the loss now. Call `submit` only if it is."""
+        """Whether this node is a sealer that takes updates now. Call `submit` only if it is."""
 
-    @property
-    def num_queued(self) -> int:
-        """The number of updates that await a verdict."""
+    def is_established(self, key: bytes) -> bool:
+        """Return whether a guest's updates have earned it priority over new keys."""
 
-    def submit(self, wire: bytes, source: Source) -> Verdict:
-        """Queue a guest's signed record, whose delta `source` has. Repeat the call while the verdict is "pending"."""
+    def list_expected_keys(self) -> Set[bytes]:
+        """Return the guests that have a place in the open batch. A flood must not keep a backend from serving them."""
 
-    async def wait_until_idle(self) -> None:
-        """Wait until the queue is empty."""
+    def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
+        """Take an encoded record from the guest `key`, and start to download its delta from `source`.
 
-    async def run(self) -> None:
-        """Work through the queue until canceled. The node calls this."""
+        Raises:
+            InvalidData: The record is malformed, or `key` has not signed it. This has no effect on any guest.
+        """
 
 
 @dataclass(kw_only=True)
@@ -111,7 +104,7 @@ class NodeContext:
         events: Takes the notices for the node's user.
         offload: `await offload(work, *args)` runs blocking work outside the event loop.
         has_admin_key: Whether the node can sign decisions.
-        validator: None unless the run is public and the node can measure its loss.
+        pooler: Takes guests' updates. None unless the run is public and the node has the means to screen them.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 
@@ -125,7 +118,7 @@ class NodeContext:
     events: EventBus
     offload: Offload
     has_admin_key: bool = False
-    validator: Validator | None = None
+    pooler: GuestInbox | None = None
     has_started: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -136,3 +129,7 @@ class NodeContext:
     @property
     def is_sealer(self) -> bool:
         return self.identity.id in self.ledger.roster.sealers
+
+    def is_established(self, key: bytes) -> bool:
+        """Return whether this node is a sealer at which the guest with this key is established."""
+        return self.pooler is not None and self.pooler.is_established(key)

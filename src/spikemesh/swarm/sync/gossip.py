@@ -23,8 +23,7 @@ import msgspec
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.clock import give_up_after
-from spikemesh.swarm.codec import Hello, Message, Refusal, Submission, Verdict, Welcome
+from spikemesh.swarm.codec import Hello, Message, Receipt, Refusal, Submission, Welcome
 from spikemesh.swarm.codec.decisions import count_roster_bytes
 from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.swarm.sync.backend import NodeContext
@@ -53,6 +52,8 @@ REDIAL_TIMEOUT_S = 2.0
 The transport (QUIC) resends an unanswered connection request only after 1, 3 and 7 s. A long attempt that began during
 an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
 """
+
+SEALER_REDIAL_S = 5.0
 
 MAX_PUSHED_RECORDS = 64
 """Maximum number of records in one push.
@@ -136,29 +137,36 @@ class GossipBackend:
         informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
         return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
-    async def submit(self, record: Record) -> Verdict | None:
-        """Ask the first sealer that answers for its verdict on this guest's update. Return None if none answers."""
-        for key in self._ledger.records.sealers_in_turn:
-            sealer = self._peers.get(key)
-            if sealer is None or not (sealer.is_reachable or sealer.is_due(self._clock.monotonic_s())):
-                continue
-            try:
-                verdict = await call_peer(self._transport, sealer.address, Submission(record=record.wire), Verdict)
-            except (PeerUnreachable, InvalidData) as error:
-                if not isinstance(error, PeerRefused) or error.reason == "unknown peer":
-                    await self.greet(sealer.address)
-                continue
-            if verdict.state == "accepted":
-                async with give_up_after(REQUEST_TIMEOUT_S):  # Otherwise, the signed update arrives by gossip.
-                    await self.exchange(sealer)
-            return verdict
-        return None
+    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
+        """Offer this guest's update to a sealer. Return None if it refuses, or at once if it is known to be gone."""
+        peer = self._peers.get(sealer)
+        if peer is None or not peer.is_reachable:
+            return None
+        try:
+            return await call_peer(self._transport, peer.address, Submission(record=record.wire), Receipt)
+        except PeerRefused:
+            return None
+        except (PeerUnreachable, InvalidData):
+            self._peers.record_failure(sealer)
+            return None
+
+    async def _greet_sealers_forever(self) -> None:
+        """On a guest that trains, keep trying the sealers that are not reachable, so that `submit` need not."""
+        await self._context.has_started.wait()
+        while True:
+            if not self._context.is_member and self.make_hello().is_training:
+                sealers = (self._peers.get(key) for key in self._ledger.records.sealers_in_turn)
+                lost = [peer for peer in sealers if peer is not None and not peer.is_reachable]
+                await asyncio.gather(*(self.greet(peer.address) for peer in lost))
+            await self._clock.sleep(SEALER_REDIAL_S)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._push_forever())
             group.create_task(self._reconcile_forever())
             group.create_task(self._admit_forever())
+            if self._ledger.genesis.is_public:
+                group.create_task(self._greet_sealers_forever())
 
     async def _push_forever(self) -> None:
         """Push new records. Each peer gets its own task, so an unresponsive one does not delay the others."""

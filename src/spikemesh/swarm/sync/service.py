@@ -37,7 +37,7 @@ from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
 from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
-from spikemesh.swarm.transport import Handler, MemberCheck
+from spikemesh.swarm.transport import Handler, MemberCheck, PeerAddress
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -121,13 +121,12 @@ class Service:
             case GetGenesis():
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
             case Submission():
-                validator = self._context.validator
+                pooler = self._context.pooler
+                if pooler is None or not pooler.is_active:
+                    return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
+                # A flood may have pushed the guest out of the peer table, but its connection is still open.
                 peer = self._peers.get(peer_id)
-                if validator is None or not validator.is_active:
-                    return Refusal(reason="not sealer", text="this node does not validate the updates of guests")
-                if peer is None:
-                    return Refusal(reason="unknown peer", text="send a Hello message first")
-                return validator.submit(message.record, peer.address)
+                return pooler.submit(peer_id, message.record, PeerAddress(id=peer_id) if peer is None else peer.address)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
 

@@ -91,9 +91,13 @@ class FolderStore:
                 raise
 
     def delete(self, name: str) -> None:
+        """Delete an object or an empty folder. An object store has no empty folders, which would clutter a listing."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as dir_fd:
-            os.unlink(file_name, dir_fd=dir_fd)
+            if stat.S_ISDIR(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
+                os.rmdir(file_name, dir_fd=dir_fd)
+            else:
+                os.unlink(file_name, dir_fd=dir_fd)
 
     @contextmanager
     def _open_folder(self, folder: str, *, create: bool = False) -> Iterator[int]:

@@ -18,13 +18,13 @@ from dataclasses import dataclass
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import Verdict
+from spikemesh.swarm.codec import Receipt
 from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.decisions import BucketDecisions
-from spikemesh.swarm.sync.bucket.guests import BucketInbox
+from spikemesh.swarm.sync.bucket.guests import BucketInbox, BucketOutbox
 from spikemesh.swarm.sync.bucket.manifests import BucketManifests
 from spikemesh.swarm.sync.bucket.records import BucketRecords
 from spikemesh.swarm.sync.bucket.repair import BucketRepair
@@ -59,6 +59,7 @@ class BucketBackend:
         self._decisions = BucketDecisions(context, client)
         self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
         self._inbox = BucketInbox(context, client, rng)
+        self._outbox = BucketOutbox(context, client, self._config.period_s, self._config.max_period_s)
         self._repair = BucketRepair(
             context=context,
             client=client,
@@ -111,13 +112,10 @@ class BucketBackend:
         """Download a blob, or raise `TransportError`."""
         return await self._blobs.fetch_blob(digest, num_bytes)
 
-    async def submit(self, record: Record) -> Verdict | None:
-        """Upload this guest's update for a sealer to test, and return the verdict. Return None if that fails."""
+    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
+        """Upload this guest's update for a sealer, and return its receipt. Return None if either is unavailable."""
         with contextlib.suppress(TransportError, InvalidData, BlobMissing, StoreCorrupt):
-            verdict = await self._inbox.submit(record, self._config.period_s)
-            if verdict.state == "accepted":
-                await self.sync()
-            return verdict
+            return await self._outbox.submit(sealer, record)
         return None
 
     async def run(self) -> None:

@@ -58,6 +58,10 @@ class ObjectUnusable(TransportError):
         self.reason = reason
 
 
+def is_hash(name: str) -> bool:
+    return _HASH.fullmatch(name) is not None
+
+
 def describe_damaged_object(url: str, reason: str) -> Notice:
     """Return the event for an unusable object in a bucket, which this node cannot repair."""
     hint = "Ask a member that is up to date to start its node, which repairs the bucket."
@@ -101,9 +105,14 @@ class BucketClient:
                 return
             after, _ = page[-1]
 
+    async def list_page(self, folder: str, *, after: str = "") -> list[str]:
+        """Return the first `PAGE_NAMES` names of the objects and subfolders in `folder` that sort after `after`."""
+        page = await self._call(0, partial(self._objects.list_page, folder, after=after, limit=PAGE_NAMES))
+        return [name for name, _ in page]
+
     async def list_hashes(self, folder: str) -> dict[bytes, int]:
         """Return the size of each object in `folder` whose name is a hash, by that hash."""
-        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _HASH.fullmatch(name)}
+        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if is_hash(name)}
 
     async def get(self, name: str, max_bytes: int) -> bytes | None:
         """Return an object, or None if it is missing. Raise `InvalidData` if it is larger than `max_bytes`."""

@@ -1,0 +1,353 @@
+"""Publish the guests' updates as pools, if the admin has named this node as a sealer of a public run.
+
+The sync backends pass each submission to `Pooler.submit`, and `GuestQueue` collects the updates in a *batch*. At fixed
+times the pooler *closes* the batch: `Aggregator` screens and adds up its updates in a background thread, and the pooler
+signs the sum as one update, a *pool*. See docs/design/pooling.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Mapping, Sequence, Set
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+from blake3 import blake3
+
+from spikemesh.errors import BlobMissing, InvalidData, SpikemeshError, StoreCorrupt
+from spikemesh.notices import Code, Notice
+from spikemesh.swarm.codec import PackedDelta, Receipt, Rejection, decode_record, open_delta, sign_record
+from spikemesh.swarm.codec.records import MAX_ROUNDS
+from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, RecordSet, Replica, ResetRef, Update, derive_pool_key
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_interval_s
+from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.guest_queue import GuestQueue, QueuedUpdate, find_rejection
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.downloader import Source
+
+MAX_OBSERVED = 1024
+"""After a start or an absence, a sealer learns the guests' reputations from this many newest updates."""
+
+MAX_OBSERVED_DELTAS = 64
+"""Of these updates, it reads only the deltas of the newest ones. A copy of an older delta is of no use anyway."""
+
+OUTAGE_RETRY_S = 60.0
+MIN_RETRY_S = 0.5
+MAX_RETRY_S = 60.0
+"""The bounds on the wait that a receipt suggests. A waiting guest thus notices in time that its sealer has gone."""
+
+DOWNLOAD_POLL_S = 0.1
+
+MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError)
+"""What the model raises if it cannot screen now. None of these may end the node, which also seals."""
+
+
+class _Moderation(NamedTuple):
+    """The facts whose change means that the remainder may hold work which must no longer count."""
+
+    banned: Set[bytes]
+    reset: ResetRef
+    rollback_id: int
+    num_discarded: int
+    """The number of this sealer's pools that were discarded with their branch after a partition."""
+
+    @classmethod
+    def read(cls, records: RecordSet, pool_key: bytes) -> _Moderation:
+        tally = records.manifest.tallies.workers.get(pool_key)
+        num_discarded = 0 if tally is None else tally.num_discarded
+        for record in records.unsealed.values():
+            if record.share == 0 and record.id not in records.waiting and record.body.worker == pool_key:
+                num_discarded += 1
+        manifest = records.manifest.body
+        return cls(frozenset(records.roster.banned), manifest.reset, manifest.rollback_id, num_discarded)
+
+
+class Pooler:
+    """Takes guests' updates, and publishes them as pools. It does nothing while the node is not a sealer.
+
+    Attributes:
+        queue: The updates that wait for the next pool.
+        outage: Why the sealer cannot screen updates now, or None if it can.
+    """
+
+    def __init__(self, context: NodeContext, model: PoolingModel) -> None:
+        self._context = context
+        self._model = model
+        self._screening: _Screening | None = None  # Most nodes never become sealers, and so never need one.
+        self._lock = asyncio.Lock()
+        self._is_running = False
+        self._next_close_s = 0.0
+        self._moderation = self._read_moderation()
+        self.queue = GuestQueue(context, model.topk_fraction, lambda: self.guests, _derive_secret(context, b"lots"))
+        self.outage: str | None = None
+
+    @property
+    def guests(self) -> Mapping[bytes, PoolEntry]:
+        """The reputation and the status of each guest that this sealer knows."""
+        return {} if self._screening is None else self._screening.aggregator.guests
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node is a sealer that takes updates now."""
+        is_ready = self._is_running and self._screening is not None and self.outage is None
+        return is_ready and self._can_publish()
+
+    def _can_publish(self) -> bool:
+        return self._context.is_sealer and not self._context.ledger.is_full
+
+    def is_established(self, key: bytes) -> bool:
+        return self.queue.is_established(key)
+
+    def list_expected_keys(self) -> Set[bytes]:
+        return self.queue.list_expected_keys()
+
+    def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
+        """Take the encoded record of the guest `key`, whose delta `source` has. See `GuestInbox.submit`."""
+        record = decode_record(wire, run_id=self._context.ledger.run_id)
+        if record.body.signer != key:
+            raise InvalidData("only the signer of an update may submit it")
+        remaining_s = self._next_close_s - self._context.clock.monotonic_s()
+        retry_s = min(MAX_RETRY_S, max(0.0, remaining_s) + MIN_RETRY_S)
+        return self.queue.submit(record.body, source, retry_s)
+
+    async def run(self) -> None:
+        """Pool the guests' updates until canceled. Call `close_batch` afterward, to publish what has been collected."""
+        # A node that was offline must first learn of the bans, and of the pools that other sealers have published.
+        await self._context.has_started.wait()
+        self._is_running = True
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.queue.run(self._report_outage))
+                group.create_task(self._follow_forever())
+                group.create_task(self._close_forever())
+        finally:
+            self._is_running = False
+
+    async def wait_until_started(self) -> None:
+        """Wait until a sealer whose node is running knows its guests, and so can take their updates."""
+        if self._context.is_sealer:
+            async with self._lock:
+                await self._follow()
+
+    async def wait_for_downloads(self) -> None:
+        """Wait until no delta is being downloaded. The node must be running."""
+        while self.queue.downloading:  # noqa: ASYNC110
+            await self._context.clock.sleep(DOWNLOAD_POLL_S)
+
+    async def _follow_forever(self) -> None:
+        context = self._context
+        followed: RecordSet | None = None
+
+        def has_changed() -> bool:
+            return context.is_sealer and context.ledger.records is not followed
+
+        while True:
+            await context.admission.wait_for(has_changed)
+            async with self._lock:
+                followed = context.ledger.records
+                await self._follow()
+
+    async def _follow(self) -> _Screening:
+        """Bring the aggregator and the queue up to date with the run. The caller must hold the lock."""
+        context = self._context
+        screening = self._screening or await context.offload(_Screening, context, self._model)
+        await context.offload(screening.observe, context.ledger.records)
+        self._screening = screening
+
+        old = self._moderation
+        self._moderation = self._read_moderation()
+        if self._moderation != old:
+            await context.offload(screening.aggregator.clear_remainder)
+        # The guests have trained on this sealer's model, so their work is lost with its branch.
+        is_discarded = self._moderation.num_discarded > old.num_discarded
+        for queued in [queued for updates in self.queue.waiting.values() for queued in updates]:
+            rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(queued.update, context.ledger.records)
+            if rejection is not None:
+                self.queue.judge(queued, rejection)
+        return screening
+
+    def _read_moderation(self) -> _Moderation:
+        return _Moderation.read(self._context.ledger.records, derive_pool_key(self._context.identity.id))
+
+    async def _close_forever(self) -> None:
+        context = self._context
+        clock = context.clock
+        closing_s = 0.0
+        while True:
+            await context.admission.wait_for(lambda: context.is_sealer)
+            wait_s = self._compute_wait_s(closing_s)
+            self._next_close_s = clock.monotonic_s() + wait_s
+            await clock.sleep(wait_s)
+
+            # A node that is stopped in the meantime still publishes the pool that it has computed.
+            start_s = clock.monotonic_s()
+            closing = asyncio.ensure_future(self.close_batch())
+            try:
+                await asyncio.shield(closing)
+            except asyncio.CancelledError:
+                await closing
+                raise
+            closing_s = clock.monotonic_s() - start_s
+
+            while self.outage is not None:
+                await clock.sleep(OUTAGE_RETRY_S)
+                await self._check_outage()
+
+    def _compute_wait_s(self, closing_s: float) -> float:
+        """Return the time until the next batch closes, given how long the last one has taken to close."""
+        context = self._context
+        sealers = sorted(context.ledger.roster.sealers | {context.identity.id})
+        interval_s = compute_interval_s(context.ledger.num_coordinates, self._model.topk_fraction, len(sealers))
+        # A timer may end a little early, and the same moment must not come up twice.
+        rest_s = max(closing_s * (1 / CLOSING_SHARE - 1), interval_s / 4 - closing_s)
+        # The sealers take evenly spaced turns by the time of day. If their clocks disagree, only the spacing suffers.
+        offset_s = interval_s * sealers.index(context.identity.id) / len(sealers)
+        return rest_s + (offset_s - context.clock.time_s() - rest_s) % interval_s
+
+    async def close_batch(self) -> bool:
+        """Screen the downloaded updates now, and publish their pool. Return whether there was one."""
+        async with self._lock:
+            has_published = False
+            if self.queue.waiting and self._can_publish():
+                screening = await self._follow()
+                batch = self.queue.start_closing()
+                if batch:
+                    has_published = await self._close(screening, batch)
+            self.queue.end_closing()
+            return has_published
+
+    async def _close(self, screening: _Screening, batch: Sequence[QueuedUpdate]) -> bool:
+        context = self._context
+        replica = context.ledger.replica
+        rejections: Sequence[Rejection | None] = [None] * len(batch)
+        has_published = False
+        try:
+            closed = await context.offload(screening.close, batch, replica, context.clock.monotonic_s())
+        except MEASURING_ERRORS as error:
+            self._report_outage(error)
+            await context.offload(screening.aggregator.clear_remainder)
+        else:
+            rejections = closed.rejections
+            if closed.entries:
+                has_published = await context.admission.change(self._publish, closed, replica.records)
+                if not has_published:
+                    await context.offload(screening.aggregator.clear_remainder)
+
+        for queued, rejection in zip(batch, rejections, strict=True):
+            if rejection is None and not has_published:
+                self.queue.judge(queued, find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD)
+            else:
+                self.queue.judge(queued, rejection)
+        num_used = rejections.count(None) if has_published else 0
+        text = f"closed a batch of {len(batch)} updates from guests, and used {num_used}"
+        context.events.emit(Notice.debug(Code.BATCH_CLOSED, text, num_updates=len(batch), num_used=num_used))
+        return has_published
+
+    def _publish(self, closed: ClosedBatch, screened_on: RecordSet) -> bool:
+        """Sign and store a pool, unless the run has ruled it out meanwhile. The caller holds the ledger's lock."""
+        context = self._context
+        ledger = context.ledger
+        records = ledger.records
+        if self._read_moderation() != self._moderation or records.is_budget_spent:
+            return False
+        pool_key = derive_pool_key(context.identity.id)
+        seq = records.find_max_seq(pool_key) + 1
+        loss_change = closed.loss_change
+        update = Update(
+            run_id=ledger.run_id,
+            signer=context.identity.id,
+            pool=closed.entries,
+            rollback_id=self._moderation.rollback_id,
+            weight=WEIGHT_ONE,
+            delta_hash=blake3(closed.delta).digest(),
+            delta_bytes=len(closed.delta),
+            seq=seq,
+            round=min(seq, MAX_ROUNDS),
+            clock=records.next_clock,
+            version_vector=screened_on.make_version_vector(pool_key),
+            num_tokens=sum(entry.num_tokens for entry in closed.entries),
+            time_s=int(context.clock.time_s()),
+            loss_change=loss_change if loss_change is not None and math.isfinite(loss_change) else None,
+        )
+        record = sign_record(update, context.identity.private_key)
+        return bool(ledger.insert([record], {update.delta_hash: closed.delta}))
+
+    def _report_outage(self, error: BaseException) -> None:
+        reason = str(error) or "out of memory"
+        if self.outage is None:  # The cause usually lasts, and one warning is enough.
+            self._context.events.emit(Notice.failure(Code.POOLING_FAILED, "screen the guests' updates", reason))
+        self.outage = reason
+
+    async def _check_outage(self) -> None:
+        """End the outage if the model can measure again. Trying that on the guests' updates would waste them."""
+        ledger = self._context.ledger
+        try:
+            async with self._lock:
+                theta = ledger.materialize(ledger.replica.accumulator)
+                await self._context.offload(self._model.compute_gradient, theta)
+        except MEASURING_ERRORS as error:
+            self._report_outage(error)
+        else:
+            self.outage = None
+
+
+class _Screening:
+    """The aggregator, and which of the run's updates it has seen. All methods block, and run in a background thread."""
+
+    def __init__(self, context: NodeContext, model: PoolingModel) -> None:
+        ledger = context.ledger
+        self._ledger = ledger
+        self._own_id = context.identity.id
+        self._observed_ids: dict[bytes, None] = {}
+        self._num_sealed = 0  # The length of the history at the last call of `observe`.
+        self.aggregator = Aggregator(
+            model,
+            num_coordinates=ledger.num_coordinates,
+            fixed_point_exponent=ledger.genesis.fixed_point_exponent,
+            rng=np.random.default_rng(int.from_bytes(_derive_secret(context, b"screening"))),
+            scratch_folder=ledger.store.folder,
+        )
+
+    def observe(self, records: RecordSet) -> None:
+        """Show the aggregator those of the newest updates that it has not seen."""
+        limit = min(MAX_OBSERVED, max(len(records.unsealed), len(records) - self._num_sealed))
+        new = []
+        with contextlib.suppress(BlobMissing, StoreCorrupt):  # A newer manifest may have replaced a page.
+            new.extend(record for record in records.iter_newest(limit) if record.id not in self._observed_ids)
+        self._num_sealed = len(records.manifest.history)
+        for age, record in reversed(list(enumerate(new))):
+            body = record.body
+            blob = self._ledger.sums.read_blob(body.delta_hash) if age < MAX_OBSERVED_DELTAS else None
+            open_stored = None if blob is None else partial(self._open, blob)
+            self.aggregator.observe(body, open_stored, is_own=body.signer == self._own_id and body.pool is not None)
+            self._observed_ids[record.id] = None
+            if len(self._observed_ids) > 4 * MAX_OBSERVED:
+                del self._observed_ids[next(iter(self._observed_ids))]
+
+    def close(self, batch: Sequence[QueuedUpdate], replica: Replica, now_s: float) -> ClosedBatch:
+        records = replica.records
+        budget_tokens = records.budget_tokens
+        return self.aggregator.close_batch(
+            [Submitted(queued.update, partial(self._open_queued, queued)) for queued in batch],
+            self._ledger.materialize(replica.accumulator),
+            num_workers=records.count_active_workers(),
+            now_s=now_s,
+            max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
+        )
+
+    def _open_queued(self, queued: QueuedUpdate) -> PackedDelta:
+        return self._open(queued.read_delta())
+
+    def _open(self, blob: bytes | memoryview) -> PackedDelta:
+        ledger = self._ledger
+        return open_delta(blob, num_coordinates=ledger.num_coordinates, max_buffer_bytes=ledger.sums.buffers.max_bytes)
+
+
+def _derive_secret(context: NodeContext, purpose: bytes) -> bytes:
+    """Return 32 bytes that only this node knows, and that differ at each start. Its random generator is no secret."""
+    start = repr(context.clock.time_s()).encode()
+    return blake3(b"spikemesh pooling\0" + purpose + start, key=context.identity.secret).digest()
