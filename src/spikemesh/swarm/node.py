@@ -39,9 +39,9 @@ from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
 from spikemesh.swarm.roles.late_reset import reseal_on_reset
 from spikemesh.swarm.roles.pooler import Pooler
-from spikemesh.swarm.roles.submitter import Submitter
 from spikemesh.swarm.roles.scorer import Score, Scorer
 from spikemesh.swarm.roles.sealer import Sealer
+from spikemesh.swarm.roles.submitter import Submitter
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
 from spikemesh.swarm.sync.bucket.backend import BucketBackend

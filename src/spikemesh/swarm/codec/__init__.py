@@ -25,6 +25,7 @@ from spikemesh.swarm.codec.delta import (
 )
 from spikemesh.swarm.codec.manifests import decode_manifest, decode_stored_manifest, sign_manifest
 from spikemesh.swarm.codec.messages import (
+    MAX_OUTCOMES,
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
@@ -34,15 +35,14 @@ from spikemesh.swarm.codec.messages import (
     GetPartHashes,
     Hello,
     Message,
+    Outcome,
     PartHashes,
     PeerInfo,
+    Receipt,
     Refusal,
     Rejection,
     Submission,
     SubmissionState,
-    Receipt,
-    Outcome,
-    MAX_OUTCOMES,
     Welcome,
     decode_message,
     encode_message,

@@ -230,6 +230,8 @@ class GuestQueue:
         self.log.add(queued.update, rejection)
 
     def end_closing(self) -> None:
+        """Open the next batch, which keeps the updates that were not judged."""
+        self._closing = set()
         new_keys = {key for key in self._list_open_keys() if not self.is_established(key)}
         self._places.renew(new_keys, self.is_established)
 

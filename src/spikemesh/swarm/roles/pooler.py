@@ -80,6 +80,7 @@ class Pooler:
         self._screening: _Screening | None = None  # Most nodes never become sealers, and so never need one.
         self._lock = asyncio.Lock()
         self._is_running = False
+        self._has_batch_failed = False
         self._next_close_s = 0.0
         self._moderation = self._read_moderation()
         self.queue = GuestQueue(context, model.topk_fraction, lambda: self.guests, _derive_secret(context, b"lots"))
@@ -135,7 +136,7 @@ class Pooler:
 
     async def wait_for_downloads(self) -> None:
         """Wait until no delta is being downloaded. The node must be running."""
-        while self.queue.downloading:  # noqa: ASYNC110
+        while self.queue.downloading:
             await self._context.clock.sleep(DOWNLOAD_POLL_S)
 
     async def _follow_forever(self) -> None:
@@ -229,7 +230,10 @@ class Pooler:
             closed = await context.offload(screening.close, batch, replica, context.clock.monotonic_s())
         except MEASURING_ERRORS as error:
             self._report_outage(error)
-            await context.offload(screening.aggregator.clear_remainder)
+            # The batch waits for the end of the outage, but only once, in case the batch itself is the cause.
+            if not self._has_batch_failed:
+                self._has_batch_failed = True
+                return False
         else:
             rejections = closed.rejections
             if closed.entries:
@@ -237,6 +241,7 @@ class Pooler:
                 if not has_published:
                     await context.offload(screening.aggregator.clear_remainder)
 
+        self._has_batch_failed = False
         for queued, rejection in zip(batch, rejections, strict=True):
             if rejection is None and not has_published:
                 self.queue.judge(queued, find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD)

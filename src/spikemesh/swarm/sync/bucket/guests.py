@@ -44,7 +44,7 @@ SILENT_POLLS = 3
 
 
 class Receipts(msgspec.Struct, frozen=True, kw_only=True):
-    """The object that a sealer rewrites in each poll. `nonce` differs each time, which shows that the sealer is alive."""
+    """The object that a sealer rewrites in each poll. `nonce` differs each time, which shows that it is alive."""
 
     nonce: int
     by_guest: Annotated[dict[Id, Receipt], msgspec.Meta(max_length=MAX_RECEIPTS)]
@@ -112,7 +112,7 @@ class BucketOutbox:
         return state.nonce is not None and state.read_s - state.changed_s <= self._max_silence_s
 
     async def _read_receipts(self, sealer: bytes) -> bool:
-        """Read the sealer's receipts, unless that was done just now. Return whether it has polled since the last read."""
+        """Read the sealer's receipts, unless that was done just now. Return whether they have changed."""
         now_s = self._context.clock.monotonic_s()
         old = self._sealers.get(sealer)
         if old is not None and now_s - old.read_s < self._period_s:
@@ -123,7 +123,8 @@ class BucketOutbox:
             data = await self._client.get(name, MAX_RECEIPTS_BYTES)
             receipts = None if data is None else decode_receipts(data)
         except InvalidData as error:  # The sealer's next poll replaces it.
-            _report(self._context, self._client, "use the receipts", f"{self._client.locate(name)} is damaged ({error})")
+            reason = f"{self._client.locate(name)} is damaged ({error})"
+            _report(self._context, self._client, "use the receipts", reason)
         nonce = None if receipts is None else receipts.nonce
         receipt = None if receipts is None else receipts.by_guest.get(self._context.identity.id)
         changed_s = old.changed_s if old is not None and old.nonce == nonce else now_s
