@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 from functools import cache
@@ -20,11 +19,11 @@ from spikemesh.swarm.codec.canonical import HASH_BYTES
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MemoryKeyTable, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
-from spikemesh.swarm.crdt import BlobRef, Guest, History, Manifest, Record, RecordSet, Removal, iter_terms
+from spikemesh.swarm.crdt import BlobRef, History, Manifest, Record, RecordSet, Removal, iter_terms
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.sealing import seal
-from tests.support.sim.fixtures import RUN_ID
-from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_manifest, make_record
+from tests.support.sim.fixtures import RUN_ID, make_entry
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_manifest, make_pool, make_record
 
 MAX_LENGTH = 2 * PAGE_RECORDS + 20
 EDGES = [0, 1, *(pages * PAGE_RECORDS + offset for pages in (1, 2) for offset in (-1, 0, 1))]
@@ -33,12 +32,14 @@ POSITIONS = st.sampled_from(EDGES) | st.integers(0, MAX_LENGTH)
 
 @cache
 def get_record(number: int) -> Record:
-    """Return one of many updates. Some share their deltas, some are from guests, and one worker has only a few."""
+    """Return one of many updates. Some share their deltas, some are pools, and one worker has only a few."""
     worker = CY if number % 100 == 1 else (ADA, BO)[number % 2]
     delta_hash = blake3(b"%d" % (number % 200)).digest()
     if number % 7 == 0:
-        guest = Guest(bytes(32), number % 3)
-        return make_record(FOUNDER, number + 1, None, delta_hash=delta_hash, guest=guest, loss_change=-0.25)
+        # One guest has only a few updates, and another is sometimes listed without any.
+        key = b"rare" if number % 140 == 7 else b"busy"
+        guests = [make_entry(key.ljust(32), number + 1, 2), make_entry(ADA, number + 1, number % 3)]
+        return make_pool(FOUNDER, guests, number + 1, delta_hash=delta_hash)
     return make_record(worker, number + 1, None, delta_hash=delta_hash)
 
 
@@ -160,8 +161,8 @@ def test_tallies_that_follow_each_change_equal_those_of_the_whole_history(steps:
         for counted in (manifest, stored):
             tallies = counted.tallies
             assert tallies.workers.keys() == {record.body.worker for record in branch.records}
-            guests = [record.body.guest for record in branch.sealed.values() if record.body.guest is not None]
-            assert tallies.virtual_workers == Counter(guest.virtual_worker for guest in guests)
+            assert tallies.last_rounds == stored.tallies.last_rounds
+            check_guest_tallies(counted, branch)
             assert tallies.page_delta_bytes == count_deltas_per_page(branch.records)
             for key in tallies.workers:
                 check_tally(counted, key, branch)
@@ -185,15 +186,30 @@ def check_tally(manifest: Manifest, key: bytes, branch: Branch) -> None:
     tally = manifest.tallies.workers[key]
     listed = [record for record in branch.records if record.body.worker == key]
     sealed = {position: record for position, record in branch.sealed.items() if record.body.worker == key}
-    assert tally.num_updates == tally.num_tokens == len(sealed)
+    assert tally.num_updates == len(sealed)
+    assert tally.num_tokens == sum(record.body.num_tokens for record in sealed.values())
     assert tally.num_removed == len(listed) - len(sealed)
     assert tally.max_seq >= listed[-1].body.seq  # It also remembers the branches that have lost.
-    assert math.isclose(tally.guest_loss_change, sum(record.body.loss_change or 0 for record in sealed.values()))
     for record_id in tally.retracted:
         assert manifest.get_removal(*manifest.history.find_id(record_id)) == "retracted"
     if sealed:
         last = sealed[max(sealed)]
         assert (tally.last_position, tally.last_id, tally.latest) == (max(sealed), last.id, last.body)
+
+
+def check_guest_tallies(manifest: Manifest, branch: Branch) -> None:
+    for key in {entry.key for record in branch.records for entry in record.body.pool or ()}:
+        listed = {at: entry for at, record in enumerate(branch.records) if (entry := record.body.find_entry(key))}
+        sealed = {position: listed[position] for position in branch.sealed if position in listed}
+        num_listed = sum(entry.num_updates for entry in listed.values())
+        if not sealed and not num_listed:
+            assert key not in manifest.tallies.guests
+            continue
+        tally = manifest.tallies.guests[key]
+        assert tally.num_updates == tally.num_tokens == sum(entry.num_updates for entry in sealed.values())
+        assert tally.num_removed == num_listed - tally.num_updates
+        if sealed:
+            assert (tally.last_position, tally.latest.pool) == (max(sealed), (sealed[max(sealed)],))
 
 
 def test_false_token_counts_cannot_overflow_a_tally() -> None:

@@ -27,9 +27,8 @@ from tests.swarm.crdt.builders import (
     Step,
     apply,
     make_delta,
-    make_guest_record,
+    make_pool,
     make_record,
-    merge,
 )
 
 KEYS = st.sampled_from([FOUNDER, ADA, BO])
@@ -43,7 +42,7 @@ def draw_step(draw: st.DrawFn, records: RecordSet, number: int) -> Step:
     fields = {"rollback_id": records.manifest.body.rollback_id, "weight": number + 1}
     if draw(st.booleans()):
         updates = [make_record(key, number + 1, invite, **fields) for invite in (DEFAULT, LAB, None)]
-        return draw(st.sampled_from([*updates, make_guest_record(key, CY, **fields)]))
+        return draw(st.sampled_from([*updates, make_pool(key, [CY], number + 1, **fields)]))
     target = draw(st.sampled_from([*get_visible(records)] or [b""]))
     sealer = draw(st.sampled_from(sorted(records.roster.sealers)))
     removals = [Retract((target,)), Rollback(target), RemoveSealer(key), BanKey(key), BanInvite("lab")]
@@ -155,9 +154,9 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         pytest.param(make_record(ADA, invite=LAB), False, id="revoked invite"),
         pytest.param(make_record(BO), False, id="banned key with an active invite"),
         pytest.param(make_record(ADA, rollback_id=1), False, id="another rollback id"),
-        pytest.param(make_guest_record(FOUNDER, CY), True, id="guest of a sealer"),
-        pytest.param(make_guest_record(ADA, CY), False, id="guest of a member"),
-        pytest.param(make_guest_record(FOUNDER, BO), False, id="banned guest"),
+        pytest.param(make_pool(FOUNDER, [CY]), True, id="pool of a sealer"),
+        pytest.param(make_pool(ADA, [CY]), False, id="pool of a member"),
+        pytest.param(make_pool(FOUNDER, [BO, CY]), True, id="pool with a banned guest"),
     ],
 )
 def test_which_updates_count(record: Record, counts: bool) -> None:
@@ -186,14 +185,6 @@ def test_updates_that_a_lost_manifest_sealed_return_to_the_tail_if_their_deltas_
     assert list(records.tail) == [stored.id]
 
 
-def test_guest_delta_counts_once_under_the_lowest_id_unless_another_is_sealed() -> None:
-    shared = apply(START, AddSealer(ADA))
-    low, high = sorted((make_guest_record(key, CY) for key in (FOUNDER, ADA)), key=lambda record: record.id)
-    both = apply(shared, high, low)
-    assert list(get_visible(both)) == [low.id]
-    assert list(get_visible(merge(both, apply(shared, high, Seal())))) == [high.id]
-
-
 def test_update_follows_those_that_its_author_had_merged() -> None:
     signer = apply(START, make_record(CY, 1, clock=1), make_record(CY, 2, clock=2), Seal())
     first = make_record(ADA, clock=signer.next_clock)
@@ -207,7 +198,7 @@ def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
 
 
 def test_records_show_who_is_a_member() -> None:
-    guests = make_guest_record(FOUNDER, CY)
+    guests = make_pool(FOUNDER, [CY])
     records = apply(START, make_record(ADA), make_record(BO), guests, BanKey(BO))
     assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_member(key)] == [FOUNDER, ADA]
     assert records.counts == {ADA: 1, BO: 1, CY: 1}

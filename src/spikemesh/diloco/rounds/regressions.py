@@ -215,8 +215,8 @@ class RegressionDetector:
         initial_loss = self._initial_loss
         if not self._is_clearly_worse(loss, initial_loss):
             return
-        have_others_trained = records.num_visible > records.counts.get(node.id, 0)
-        if have_others_trained and not any(peer.is_training for peer in node.find_members()):
+        have_others_trained = any(key != node.id for key in records.counts)
+        if have_others_trained and not any(peer.is_training for peer in node.peers.reachable()):
             event = Notice.warning(
                 Code.JOINED_WITH_OTHER_DATA,
                 f"the merged model has a loss of {self._unit.format(loss)} on this worker's held-out data, and the "
@@ -281,7 +281,8 @@ def _explain_rise(loss: float, records: RecordSet, best: _BestLoss, own_id: byte
     others = [key for key, _ in gained.most_common(MAX_NAMES)]
     num_lone_updates = 0
     if others:
-        in_a_row = len([*takewhile(lambda update: update.worker == others[0], updates)])
+        alone = takewhile(lambda update: update.counts.keys() == {others[0]}, updates)
+        in_a_row = sum(update.counts[others[0]] for update in alone)
         if in_a_row >= max(MIN_LONE_UPDATES, gained.total() / 2):
             num_lone_updates = in_a_row
 
@@ -299,13 +300,14 @@ def _explain_rise(loss: float, records: RecordSet, best: _BestLoss, own_id: byte
 
 
 def _read_newest(records: RecordSet, counts: Counter[bytes]) -> list[Update]:
-    """Return the last `counts[key]` updates of each key, newest first, as far as they are recent and readable."""
+    """Return the last `counts[key]` updates of each key, or their pools, newest first and as far as they are recent."""
     remaining = counts.copy()
     updates = []
     with contextlib.suppress(StoreError):  # A competing manifest may have replaced this history on disk.
         for record in records.iter_newest(MAX_READ_UPDATES):
-            if remaining[record.body.worker]:
-                remaining[record.body.worker] -= 1
+            trained = record.body.counts
+            if any(remaining[key] > 0 for key in trained):
+                remaining.subtract(trained)
                 updates.append(record.body)
     return updates
 

@@ -2,7 +2,7 @@
 
 A command syncs, signs one decision, and reports whether another node or a bucket has it. If the folder's node is
 running, the command is sent to it. Otherwise the node is started for a moment, without training. `model` measures the
-held-out loss, both for the preview of a decision and for that temporary node, which may have to judge guests' updates.
+held-out loss, both for the preview of a decision and for that temporary node, which may have to screen guests' updates.
 
 A *restore point* is a file with an older merged model, to which a decision can return the run.
 """
@@ -47,7 +47,7 @@ def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
 
 
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
-    """Sync once. On a sealer, also validate guests' updates and seal."""
+    """Sync once. On a sealer, also pool guests' updates and seal."""
     command = Command(should_seal=True)
     reply = _send(folder, model, command)
     return add_context(reply.outcome, command, reply)

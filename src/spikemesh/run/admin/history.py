@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from spikemesh.errors import BlobMissing, ModelMismatch, ModerationError
+from spikemesh.run.admin.outcome import GuestWork, list_guest_work
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import (
     MergedWeights,
@@ -26,7 +27,7 @@ from spikemesh.run.merged_weights import (
     read_stored_delta,
 )
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, Roster, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Roster, Update
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.crdt.tallies import RemovalReason
 from spikemesh.utils.progress import SILENT, Progress
@@ -34,6 +35,7 @@ from spikemesh.utils.progress import SILENT, Progress
 MIN_PREFIX_DIGITS = 4
 
 MemberRole = Literal["sealer", "member", "guest", "banned", "revoked"]
+Standing = Literal["established", "new", "no longer established"]
 
 
 class BudgetStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,13 +55,13 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: The update's id as 64 hex digits. Commands accept the first few digits.
-        worker: The key of the node that trained the update.
+        worker: The key of the node that trained the update, or of the sealer if the update is a pool.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
-        is_guest: Whether a sealer validated the update and published it on behalf of a guest.
+        guests: If the update is a pool, the guests whose updates it adds up. Otherwise None.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The worker's training round, by its own count.
+        round: The worker's training round, by its own count, or the number of a sealer's pool.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
         share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
@@ -74,7 +76,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     worker: str
     name: str
     invite: str
-    is_guest: bool
+    guests: tuple[GuestWork, ...] | None
     state: Literal["merged", "retracted", "rolled back"]
     time_s: int
     round: int
@@ -95,10 +97,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         name: The node's display name, which it chose itself.
         invite: The name of the invite that it last used, or "".
         role: "sealer", "member", "guest", "banned", or "revoked" if its invite is revoked.
-        num_updates: The number of its updates that are part of the model.
+        num_updates: The number of its updates that are part of the model, including those in pools.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
         last_time_s: Unix time of its last update, if any.
+        reputation: For a guest, the moving average of its updates' scores, as the newest pool that lists it reports.
+            It is near 0 for noise.
+        standing: For a guest, whether its reputation frees it from the limits on new keys.
     """
 
     key: str
@@ -109,6 +114,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     num_tokens: int
     num_removed: int
     last_time_s: int | None
+    reputation: float | None = None
+    standing: Standing | None = None
 
 
 class Members(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,35 +147,45 @@ def read_members(folder: RunFolder) -> Members:
 
 
 def list_members(records: RecordSet) -> tuple[Member, ...]:
-    """Return the members, those with the most updates first. This does not read the history."""
+    """Return the members and guests, those with the most updates first. This does not read the history."""
     roster = records.roster
-    unsealed: dict[bytes, list[Update]] = {}
-    for record in records.unsealed.values():
-        unsealed.setdefault(record.body.worker, []).append(record.body)
-    keys = dict.fromkeys(
-        (*sorted(roster.admitted), *sorted(roster.banned), *records.manifest.tallies.workers, *unsealed)
-    )
-    members = (_describe_member(records, key, unsealed.get(key, [])) for key in keys)
+    tallies = records.manifest.tallies
+    unsealed = [record.body for record in records.unsealed.values()]
+    sealed = [tally.latest for tally in tallies.workers.values()]
+    publishers = [update.signer for update in (*sealed, *unsealed)]
+    guests = (*tallies.guests, *records.guests)
+    keys = dict.fromkeys((*sorted(roster.admitted), *sorted(roster.banned), *publishers, *guests))
+    once_established = {key for key, tally in tallies.guests.items() if tally.was_established}
+    once_established.update(entry.key for update in unsealed for entry in update.pool or () if entry.is_established)
+    members = (_describe_member(records, key, was_established=key in once_established) for key in keys)
     return tuple(sorted(members, key=lambda member: -member.num_updates))
 
 
-def _describe_member(records: RecordSet, key: bytes, unsealed: list[Update]) -> Member:
-    tally = records.manifest.tallies.workers.get(key)
+def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -> Member:
+    tallies = records.list_tallies(key)
     last = records.get_latest(key)
-    num_tokens = sum(body.num_tokens for body in unsealed)
-    if tally is not None:
-        last = last or tally.latest
-        num_tokens += tally.num_tokens
+    if last is None and tallies:  # All of its updates were removed.
+        last = tallies[0].latest
+    credit = records.count_credit(key)
+    entry = None if last is None else last.find_entry(key)
     return Member(
         key=key.hex(),
         name="" if last is None else last.name,
         invite="" if last is None else _get_invite_name(records.roster, last),
         role=_find_role(records.roster, key, last),
-        num_updates=records.counts.get(key, 0),
-        num_tokens=num_tokens,
-        num_removed=0 if tally is None else tally.num_removed,
+        num_updates=credit.num_updates,
+        num_tokens=credit.num_tokens,
+        num_removed=sum(tally.num_removed for tally in tallies),
         last_time_s=None if last is None else last.time_s,
+        reputation=None if entry is None else entry.reputation,
+        standing=None if entry is None else _find_standing(entry, was_established=was_established),
     )
+
+
+def _find_standing(entry: PoolEntry, *, was_established: bool) -> Standing:
+    if entry.is_established:
+        return "established"
+    return "no longer established" if was_established else "new"
 
 
 def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
@@ -234,14 +251,14 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         loss_source = None
     elif body.pool is None:
         loss_source = "worker"
-    else:  # The sealer has measured the change when it validated the guest's update.
+    else:  # The sealer has measured the change before it published the pool.
         loss_source = "sealer"
     return LogEntry(
         id=record.id.hex(),
-        worker=body.worker.hex(),
+        worker=body.signer.hex(),
         name=body.name,
         invite=_get_invite_name(roster, body),
-        is_guest=body.pool is not None,
+        guests=None if body.pool is None else list_guest_work([body]),
         state=removal or "merged",
         time_s=body.time_s,
         round=body.round,

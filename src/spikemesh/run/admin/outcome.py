@@ -8,14 +8,31 @@ its updates.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 import msgspec
 
-from spikemesh.swarm.crdt import Record, RecordSet
+from spikemesh.swarm.crdt import Record, RecordSet, Update
+from spikemesh.swarm.crdt.contributors import add_up_credit
 
-Risk = Literal["outdated", "unseen members", "later training"]
+Risk = Literal["outdated", "unseen members", "later training", "pooled work"]
+
+
+class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
+    """What one guest has contributed to one or more pools, which are the sums that sealers publish for their guests.
+
+    Attributes:
+        key: The guest's public key as 64 hex digits.
+        name: Its display name, which it chose itself.
+        num_updates: The number of its updates in those pools.
+        num_tokens: The number of tokens that it reports for these updates.
+    """
+
+    key: str
+    name: str
+    num_updates: int
+    num_tokens: int
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +54,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of updates in the model afterward.
         removed_updates: The ids of the updates that the command removed from the model.
         num_removed_tokens: The number of tokens that these updates were trained on.
+        removed_guests: The guests whose work is in the pools among these updates, those with the most tokens first.
         num_restored_updates: The number of updates that count again, because a restore point has them.
         restore_point: The file name of the restore point that the command returned to, if any.
         to_initial_weights: Whether it returned to the initial weights, for lack of a restore point from before a
@@ -75,6 +93,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     removed_updates: tuple[str, ...] = ()
     num_removed_tokens: int = 0
+    removed_guests: tuple[GuestWork, ...] = ()
     num_restored_updates: int = 0
     restore_point: str | None = None
     to_initial_weights: bool = False
@@ -104,7 +123,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def risks(self) -> dict[Risk, str]:
-        """What the command may cost honest members besides what the other fields list, each with a sentence."""
+        """What the command may cost honest workers besides what it is meant to remove, each with a sentence."""
         risks: dict[Risk, str] = {}
         if self.may_be_outdated and (self.has_reset or self.revoked_invites):
             risks["outdated"] = f"{self._explain_outdated()}, so this node may be out of date"
@@ -122,6 +141,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         elif self.has_reset and self.may_be_outdated:
             risks["later training"] = (
                 "training that this node has not seen may be discarded, if no other sealer can seal it again"
+            )
+        if not self.is_rollback and any(guest.key not in self.excluded_keys for guest in self.removed_guests):
+            risks["pooled work"] = (
+                "a pool can only be removed as a whole, so every guest in it loses that work and its credit"
             )
         return risks
 
@@ -156,6 +179,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_updates=after.num_visible,
         removed_updates=tuple(record.id.hex() for record in removed),
         num_removed_tokens=sum(record.body.num_tokens for record in removed),
+        removed_guests=list_guest_work([record.body for record in removed]),
         num_restored_updates=len(_list_lost(after, before)),
         revoked_invites=tuple(old.invites[key].name for key in revoked),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
@@ -168,6 +192,17 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         budget_tokens=after.budget_tokens,
         old_budget_tokens=None if before.budget_tokens == after.budget_tokens else before.budget_tokens,
     )
+
+
+def list_guest_work(updates: Sequence[Update]) -> tuple[GuestWork, ...]:
+    """Return what each guest has contributed to the pools among `updates`, those with the most tokens first."""
+    pools = [update for update in updates if update.pool is not None]
+    names = {entry.key: entry.name for pool in pools for entry in pool.pool or ()}
+    guests = (
+        GuestWork(key=key.hex(), name=names[key], num_updates=credit.num_updates, num_tokens=credit.num_tokens)
+        for key, credit in add_up_credit(pools).items()
+    )
+    return tuple(sorted(guests, key=lambda guest: (-guest.num_tokens, guest.key)))
 
 
 def _list_lost(before: RecordSet, after: RecordSet) -> list[Record]:

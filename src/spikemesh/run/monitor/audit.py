@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from spikemesh.run.monitor.statistics import AuditFinding
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt import DecisionBody, RecordSet
+from spikemesh.swarm.crdt.tallies import Tally
 
 
 def audit(records: RecordSet) -> Iterator[AuditFinding]:
@@ -27,6 +28,7 @@ def audit(records: RecordSet) -> Iterator[AuditFinding]:
         yield from _find_lost_removals(records)
         yield from _find_remaining_sealers(records)
     yield from _find_late_updates(records)
+    yield from _find_late_pools(records)
 
 
 def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
@@ -58,17 +60,30 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
     # A tally is the manifest's summary of one worker's sealed updates.
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
-        is_guest = update.pool is not None
-        may_contribute = key not in roster.banned if is_guest else roster.is_member(key, update.proof)
-        if may_contribute or not tally.num_updates:
+        if update.pool is not None or roster.is_member(key, update.proof) or not tally.num_updates:
             continue
 
         for ban in bans:
-            # The admin has kept the update on purpose if it was sealed before the ban, or the ban lists it as exempt.
-            if tally.last_position < ban.num_updates or tally.last_id in ban.exempt:
+            if _has_seen(ban, tally):
                 continue
             # A sealer needs no invite, so only a ban of its key excludes it, and not the revocation of its invite.
             is_excluded = key in ban.banned if key in roster.named_sealers else ban.excludes(update)
             if is_excluded:
                 yield AuditFinding(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
                 break
+
+
+def _find_late_pools(records: RecordSet) -> Iterator[AuditFinding]:
+    """Yield the banned guests whose last sealed pool the admin had not seen. A ban does not keep a pool out."""
+    roster = records.roster
+    for key in sorted(roster.banned):
+        tally = records.manifest.tallies.guests.get(key)
+        if tally is None or not tally.num_records or key not in tally.latest.counts:
+            continue
+        if not all(_has_seen(ban, tally) for ban in roster.iter_bodies() if key in ban.banned):
+            yield AuditFinding(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
+
+
+def _has_seen(ban: DecisionBody, tally: Tally) -> bool:
+    """Return whether the admin has kept a worker's last update on purpose: it was sealed before, or is exempt."""
+    return tally.last_position < ban.num_updates or tally.last_id in ban.exempt

@@ -47,7 +47,7 @@ class AddInvite(msgspec.Struct, frozen=True, tag=True):
 
 
 class AddSealer(msgspec.Struct, frozen=True, tag=True):
-    """Let the node with this key seal and validate guests."""
+    """Let the node with this key seal, and pool the updates of guests."""
 
     key: bytes
 
@@ -63,7 +63,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
     key: bytes
     retract: bool = False
-    """Whether to also remove the key's earlier updates."""
+    """Whether to also remove the key's earlier updates, and the whole pools that it has signed or contributed to."""
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
@@ -132,7 +132,7 @@ def decide(records: RecordSet, action: Action, has_delta: HasDelta = lambda _: T
         positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
     elif effects.retracted_workers:
         for position, record, removal in sealed.iter_entries():
-            if removal is None and record.body.worker in effects.retracted_workers:
+            if removal is None and record.body.involves(effects.retracted_workers):
                 positions.append(position)
     if positions or effects.removed_sealers:
         retracted = _remove(sealed, positions, "retracted")
@@ -275,13 +275,13 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
 def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
     """Return `body` with exemptions for the unsealed updates that it excludes, unless it retracts them.
 
-    Without them, a ban would make a harmful update vanish from the log before the admin could roll back to it.
+    Without them, a ban would make a harmful update vanish from the log before the admin could roll back to it. A pool
+    with work of a banned guest counts in any case, but its exemption shows that the admin has seen it.
     """
-    exempt = (
-        record.id
-        for record in records.unsealed.values()
-        if body.excludes(record.body) and record.body.worker not in effects.retracted_workers
-    )
+    banned = frozenset(body.banned)
+    unsealed = records.unsealed.values()
+    affected = (record for record in unsealed if body.excludes(record.body) or record.body.involves(banned))
+    exempt = (record.id for record in affected if not record.body.involves(effects.retracted_workers))
     return replace(body, exempt=tuple(islice(exempt, MAX_EXEMPT)))
 
 

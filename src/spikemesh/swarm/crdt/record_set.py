@@ -24,18 +24,15 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
+from spikemesh.swarm.crdt.contributors import MAX_ACTIVE_UPDATES, Credit, add_up_credit, find_active_workers
 from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, PoolEntry, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
-from spikemesh.swarm.crdt.tallies import Credit, Tally, get_order
+from spikemesh.swarm.crdt.tallies import Tally, get_order
 
 ID_DIGITS = 64
 """Number of hexadecimal digits in a record id."""
-
-MIN_ACTIVE_UPDATES = 32
-MAX_ACTIVE_UPDATES = 2048
-"""The bounds on the number of newest updates whose workers count as active."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -226,21 +223,15 @@ class RecordSet:
 
     def count_credit(self, key: bytes) -> Credit:
         """Return the updates and tokens of a member or guest, without those that were removed or have the share 0."""
-        num_updates = 0
-        num_tokens = 0
+        num_updates, num_tokens = self._unsealed_credit.get(key, Credit())
         for tally in self.list_tallies(key):
             num_updates += max(0, tally.num_updates - tally.num_discarded)
             num_tokens += max(0, tally.num_tokens - tally.num_discarded_tokens)
-        for record in self.unsealed.values():
-            if record.share == 0:
-                continue
-            if record.body.worker == key:
-                num_updates += 1
-                num_tokens += record.body.num_tokens
-            elif entry := record.body.find_entry(key):
-                num_updates += entry.num_updates
-                num_tokens += entry.num_tokens
         return Credit(num_updates, num_tokens)
+
+    @cached_property
+    def _unsealed_credit(self) -> Mapping[bytes, Credit]:
+        return add_up_credit(record.body for record in self.unsealed.values() if record.share)
 
     def list_tallies(self, key: bytes) -> list[Tally]:
         """Return the totals of the sealed updates of `key`. There are two if it has been both a member and a guest."""
@@ -251,25 +242,16 @@ class RecordSet:
     def guests(self) -> Mapping[bytes, PoolEntry]:
         """Each guest's entry in the newest visible pool that lists it, which has its name and its reputation."""
         sealed = (tally.latest for tally in self.manifest.tallies.guests.values() if tally.num_records)
-        unsealed = (record.body for record in self.unsealed.values())
-        return {entry.key: entry for update in chain(sealed, unsealed) for entry in update.pool or ()}
+        return {entry.key: entry for update in chain(sealed, self._unsealed_pools) for entry in update.pool or ()}
+
+    @cached_property
+    def _unsealed_pools(self) -> list[Update]:
+        return [record.body for record in self.unsealed.values() if record.body.pool is not None]
 
     @cached_property
     def active_workers(self) -> frozenset[bytes]:
-        """The members and guests who have trained the newest updates. This needs no clock.
-
-        The search goes back until each of them has had time for about two updates. A guest's entry in a pool counts as
-        one update, because the pools of other sealers, which close at other times, would otherwise be out of reach.
-        """
-        active = set[bytes]()
-        num_seen = 0
-        for record in self.iter_newest(MAX_ACTIVE_UPDATES):
-            keys = record.body.counts
-            active.update(keys)
-            num_seen += len(keys)
-            if num_seen >= min(max(MIN_ACTIVE_UPDATES, 2 * len(active)), MAX_ACTIVE_UPDATES):
-                break
-        return frozenset(active)
+        """The members and guests who have trained the newest updates. This needs no clock."""
+        return find_active_workers(record.body for record in self.iter_newest(MAX_ACTIVE_UPDATES))
 
     def count_active_workers(self, including: Iterable[bytes] = ()) -> int:
         """Return the number of `active_workers`, together with the keys `including`, such as those of a batch."""
@@ -323,9 +305,9 @@ class RecordSet:
         return self._get_latest_published(key) is not None and self.is_member(key)
 
     def _get_latest_pooled(self, key: bytes) -> Update | None:
-        for record in reversed(list(self.unsealed.values())):
-            if entry := record.body.find_entry(key):
-                return record.body.narrow_to(entry)
+        for pool in reversed(self._unsealed_pools):
+            if entry := pool.find_entry(key):
+                return pool.narrow_to(entry)
         tally = self.manifest.tallies.guests.get(key)
         return tally.latest if tally is not None and tally.num_records else None
 

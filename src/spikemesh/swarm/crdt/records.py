@@ -10,6 +10,7 @@ This module defines only the types. `spikemesh.swarm.codec` encodes, signs and v
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Set
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Literal
@@ -227,6 +228,10 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         if self.pool is None:
             return {self.signer: 1}
         return {entry.key: entry.num_updates for entry in self.pool if entry.num_updates}
+
+    def involves(self, keys: Set[bytes]) -> bool:
+        """Return whether one of `keys` has signed this update, or has trained a part of it."""
+        return self.signer in keys or not keys.isdisjoint(self.counts)
 
     def find_entry(self, key: bytes) -> PoolEntry | None:
         """Return the entry of the guest `key`, if this update is a pool that lists it."""

@@ -58,6 +58,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         num_tokens: The number of tokens of the sealed updates.
         num_discarded_tokens: How many of those tokens are in updates whose share is 0.
         max_seq: The highest sequence number, even of an update that no longer counts.
+        was_established: Whether any pool has listed the guest as established.
         invites: The public keys of the invites that the worker has used.
         retracted: The ids of the worker's last few retracted updates.
     """
@@ -73,15 +74,9 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     num_tokens: int = 0
     num_discarded_tokens: int = 0
     max_seq: int = 0
+    was_established: bool = False
     invites: frozenset[bytes] = frozenset()
     retracted: tuple[bytes, ...] = ()
-
-
-class Credit(NamedTuple):
-    """The updates of a member or guest that are part of the model, and their tokens."""
-
-    num_updates: int = 0
-    num_tokens: int = 0
 
 
 class Tallies(msgspec.Struct, frozen=True):
@@ -193,6 +188,8 @@ class _Editor:
             self.tallies[key] = Tally(latest=update, last_id=entry.record.id, last_position=entry.position)
         tally = self._edit(key)
         tally.max_seq = max(tally.max_seq, update.seq)
+        if update.worker != key and update.pool is not None and update.pool[0].is_established:
+            tally.was_established = True
         if update.proof is not None and update.proof.invite not in tally.invites:
             tally.invites |= {update.proof.invite}
         if entry.removal == "retracted":

@@ -55,9 +55,9 @@ class StoredSums:
         if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         delta = self._read_delta(blob)
-        # A delta may also carry *buffers*, such as BatchNorm statistics. A sealer's test of a guest would miss them.
+        # A delta may also carry *buffers*, such as BatchNorm statistics. Screening would not show what they do.
         if delta.buffers and update.pool is not None:
-            raise InvalidData("a guest's update must not carry buffers")
+            raise InvalidData("a pool must not carry buffers")
         decode_buffers(delta.buffers, self._buffer_specs)
         return delta
 

@@ -18,7 +18,7 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
 )
 from spikemesh.swarm.identity import Identity
-from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_delta, peer_id
+from tests.support.sim.fixtures import ADMIN_KEY, INVITE, describe_pool, peer_id
 from tests.support.sim.membership.oracle import View
 from tests.support.sim.membership.rogue import Rogue
 from tests.support.sim.membership.world import World
@@ -30,7 +30,7 @@ EQUIVOCATOR = 10
 OUTSIDER = 11
 DISHONEST_SEALER = 12
 IMPOSTOR = 13
-GUEST = 14
+GUESTS = (14, 15, 16)
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Actions:
     def choose(self, num_steps: int, *, has_rogue: bool) -> list[Callable[[], Awaitable[None]]]:
         weights = {
             self._publish: 9,
-            self._validate_guest: 1,
+            self._pool: 3,
             self._attack: 2,
             self._race: 3,
             self._invite: 1,
@@ -101,13 +101,14 @@ class Actions:
                 return
             await self._world.publish(index)
 
-    async def _validate_guest(self) -> None:
-        """Let all sealers accept the same delta from a guest."""
-        delta = make_delta(self._rng.getrandbits(32))
+    async def _pool(self) -> None:
+        """Let all sealers publish pools. Each has some of the guests, and takes no notice of their bans."""
         for index in self._list_sealers():
-            if not self._swarm.node(index).ledger.is_full:
-                self._events["guest"] += 1
-                await self._world.publish(index, delta=delta, invite=None, guest=Guest(peer_id(GUEST), 0))
+            for _ in range(self._rng.randint(1, 3)):
+                if not self._swarm.node(index).ledger.is_full:
+                    self._events["pool"] += 1
+                    guests = self._rng.sample(GUESTS, self._rng.randint(1, len(GUESTS)))
+                    await self._world.publish(index, invite=None, **describe_pool(map(peer_id, guests)))
 
     async def _race(self) -> None:
         """Let all sealers seal at once, each with an update that the others have not seen."""
@@ -141,7 +142,7 @@ class Actions:
         retract = rng.random() < 0.3
         others = list(self._swarm.members)[1:]
         actions: list[Action] = [
-            BanKey(peer_id(rng.choice([*others, EQUIVOCATOR, GUEST])), retract),
+            BanKey(peer_id(rng.choice([*others, EQUIVOCATOR, rng.choice(GUESTS)])), retract),
             BanInvite(rng.choice(list(self.invites)), retract),
             AddSealer(peer_id(rng.choice(others))),
             RemoveSealer(peer_id(rng.choice([0, *others]))),

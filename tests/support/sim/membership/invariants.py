@@ -129,7 +129,7 @@ def qualifies(oracle: Oracle, record: Record, view: View) -> bool:
     if record.body.rollback_id != view.rollback_id:
         return False
     if any(other.body.delta_hash == record.body.delta_hash for other in view.log):
-        return False  # The admin has removed it, or another sealer has validated the same guest's delta.
+        return False  # The admin has removed it.
     return oracle.get_membership(view.decisions).allows(record)
 
 

@@ -6,7 +6,7 @@ signed for it. It uses `crdt` only for its data types.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -57,7 +57,7 @@ class View:
         records = replica.records
         body = records.manifest.body
         tail = tuple(records.tail.values())
-        unsealed = sorted(_drop_repeated_guests(tail), key=lambda record: record.body.clock)
+        unsealed = sorted(tail, key=lambda record: record.body.clock)
         log = (*records.manifest.history, *unsealed)
         removed = {position for removal in body.removals for position in range(removal.start, removal.stop)}
         return cls(
@@ -76,11 +76,9 @@ class View:
         return {record.body.signer for record in self.log if _get_invite(record.body) == invite}
 
 
-def _drop_repeated_guests(tail: Collection[Record]) -> list[Record]:
-    lowest_ids: dict[bytes, bytes] = {}
-    for record in sorted(tail, key=lambda record: record.id):
-        lowest_ids.setdefault(record.body.delta_hash, record.id)
-    return [record for record in tail if record.body.guest is None or record.id in lowest_ids.values()]
+def _list_keys(update: Update) -> set[bytes]:
+    """Return the signer, and the guests of a pool."""
+    return {update.signer, *(entry.key for entry in update.pool or ())}
 
 
 def _get_invite(update: Update) -> bytes:
@@ -121,9 +119,9 @@ class Effect:
     reset: ExpectedReset | None = None
 
     def excludes(self, update: Update) -> bool:
-        if {update.signer, update.worker} & self.banned:
+        if update.signer in self.banned:
             return True
-        if update.guest is not None:
+        if update.pool is not None:
             return update.signer in self.removed_sealers
         kept = self.revoked.get(_get_invite(update))
         return kept is not None and update.signer not in kept
@@ -148,11 +146,11 @@ class Membership:
     def allows(self, record: Record) -> bool:
         """Return whether an update may be in the tail, as far as its signer is concerned."""
         update = record.body
-        if update.guest is not None:
+        if update.pool is not None:
             is_welcome = update.signer in self.sealers
         else:
             is_welcome = update.signer in self._without_invite or _get_invite(update) in self.active_invites
-        if is_welcome and update.worker not in self.banned:
+        if is_welcome and update.signer not in self.banned:
             return True
         excluding = [effect for effect in self._effects if effect.excludes(update)]
         return bool(excluding) and all(record.id in effect.exempt for effect in excluding)
@@ -226,7 +224,7 @@ class Oracle:
                 error=self.compute_error(earlier or before),
             )
         unsealed = (record for record in before.tail if record.id in before.counting)
-        effect.exempt = {record.id for record in unsealed if record.body.worker not in retracted_keys}
+        effect.exempt = {record.id for record in unsealed if not _list_keys(record.body) & retracted_keys}
         self.effects[decision] = effect
 
     def _apply_to_keys(self, action: Action | None, before: View, known: Membership) -> tuple[Effect, set[bytes]]:
@@ -259,5 +257,5 @@ def _list_kept(action: Action | None, before: View, retracted_keys: set[bytes]) 
         case Retract(ids):
             removed = set(ids)
         case _:
-            removed = {record.id for record in before.log if record.body.worker in retracted_keys}
+            removed = {record.id for record in before.log if _list_keys(record.body) & retracted_keys}
     return tuple(record_id for record_id in before.counting if record_id not in removed)

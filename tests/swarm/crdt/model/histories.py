@@ -25,7 +25,7 @@ from tests.swarm.crdt.model.world import Node, World
 NUM_NODES = 5
 MAX_HEALING_ROUNDS = 20
 OUTSIDER = b"outsider"
-GUESTS = (b"guest 1", b"guest 2")
+GUESTS = (b"guest 1", b"guest 2", b"guest 3")
 
 
 def run_history(seed: int) -> Counter[str]:
@@ -57,7 +57,7 @@ class _Story:
             self.train: 20,
             self.seal: 9,
             self.moderate: 10,
-            self.accept_guest: 5,
+            self.publish_pool: 5,
             self.replay: 6,
             self.forge: 6,
             self.publish_unwanted: 3,
@@ -107,13 +107,12 @@ class _Story:
         if sealers:
             self.world.seal(self.rng.choice(sealers))
 
-    def accept_guest(self) -> None:
-        """Send one delta to two nodes. A dishonest node signs for the guest even if it is no sealer."""
-        guest = self.rng.choice(GUESTS)
-        delta = self.draw_delta()
+    def publish_pool(self) -> None:
+        """Let two nodes pool the updates of some guests. A dishonest node signs a pool even if it is no sealer."""
         for node in self.rng.sample(self.nodes, 2):
             if node.is_sealer or node in self.dishonest:
-                record = self.world.sign_update(node, node.key, None, delta, guest=guest)
+                guests = self.rng.sample(GUESTS, self.rng.randint(1, 2))
+                record = self.world.sign_update(node, node.key, None, self.draw_delta(), guests=guests)
                 self.world.offer_record(node, record, is_own=True)
 
     def partition(self) -> None:

@@ -6,6 +6,7 @@ and 7 assume honest sealers, so they do not cover a history that a sealer has pa
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
@@ -129,19 +130,18 @@ def _check_tail(change: Change) -> None:
         require(work.value not in change.seal.used_values, 7, "a sealed or retracted delta counts again")
         if rules.is_exempt(work):
             continue
-        if work.is_guest:
-            require(work.signer not in rules.removed_sealers, 8, "a removed sealer's guest update counts")
+        if work.is_pool:
+            require(work.signer not in rules.removed_sealers, 8, "a removed sealer's pool counts")
         require(rules.is_welcome(work), 6, "an update counts although a decision excludes it")
-    guest_values = [work.value for work in change.unsealed if work.is_guest]
-    require(len(guest_values) == len(set(guest_values)), 7, "a guest's delta counts twice")
 
 
 def _check_history(change: Change) -> None:
     rules = change.view.rules
     history = change.seal.history
     require(len(history) == len(set(history)), 7, "the history has an update twice")
-    guest_values = [work.value for work in change.visible.values() if work.is_guest]
-    require(len(guest_values) == len(set(guest_values)), 7, "a guest's delta has been sealed twice")
+    credit = Counter(key for work in change.visible.values() for key in work.trainers)
+    require(change.folder.records.counts == credit, 3, "the credit does not follow from the updates that count")
+    require(change.folder.records.num_tokens == credit.total(), 3, "the budget does not count each token once")
     require(all(work.signer in change.invites for work in history), 1, "an outsider's update has been sealed")
     for reset in change.seal.reset.lineage:
         require(reset.dropped.isdisjoint(change.visible), 5, "an update counts although the admin has removed it")
@@ -199,17 +199,18 @@ def _check_late_updates_are_reported(change: Change) -> None:
         return
     rules = change.view.rules
     history = change.seal.history
-    last_positions = {work.worker: position for position, work in enumerate(history) if work.id in change.visible}
+    sealed = [(position, work) for position, work in enumerate(history) if work.id in change.visible]
+    last_positions = {key: position for position, work in sealed for key in work.trainers}
     reported = {finding.key for finding in change.findings if finding.finding == "sealed_after_ban"}
     for key, position in last_positions.items():
         work = history[position]
-        is_excluded = key in rules.banned if work.is_guest else not rules.is_welcome(work)
+        is_excluded = key in rules.banned if work.is_pool else not rules.is_welcome(work)
         if not is_excluded:
             require(key.hex() not in reported, 5, "a welcome update is reported as late")
             continue
         bans = [order for order in rules.orders if (order.banned or order.revoked) and order.excludes(work)]
-        if key in rules.named:  # A revocation alone does not exclude a sealer.
-            bans = [order for order in bans if key in order.banned]
+        if work.is_pool or key in rules.named:  # A revocation alone does not exclude a guest or a sealer.
+            bans = [order for order in rules.orders if key in order.banned]
         is_late = any(position >= order.num_updates and work.id not in order.exempt for order in bans)
         require(is_late == (key.hex() in reported), 5, "the report of an update that was sealed after a ban is wrong")
 

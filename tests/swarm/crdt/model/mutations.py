@@ -79,11 +79,6 @@ def _keep_tail(self: RecordSet, decisions: Iterable[Decision]) -> RecordSet:
     return RecordSet(self.roster.insert(decisions), self.manifest, self.tail)
 
 
-def _count_whole_tail(self: RecordSet) -> Mapping[bytes, Record]:
-    ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
-    return {record.id: record for record in ordered}
-
-
 def _drop_losing_updates(self: RecordSet, manifest: Manifest, has_delta: object) -> RecordSet:
     return _with_manifest(self, manifest, lambda _: False)
 
@@ -100,11 +95,15 @@ def _ignore_rollbacks(self: Manifest, record: Record) -> bool:
     return _leaves_room_for(self, Record(record.id, body, record.wire))
 
 
-def _admit_guests_of_removed_sealers(self: Roster, record: Record) -> bool:
+def _admit_pools_of_removed_sealers(self: Roster, record: Record) -> bool:
     body = record.body
-    if body.guest is not None and body.signer in self.removed_sealers:
-        return body.guest.key not in self.banned and body.signer not in self.banned
+    if body.pool is not None and body.signer in self.removed_sealers:
+        return body.signer not in self.banned
     return _admits(self, record)
+
+
+def _refuse_pools_with_banned_guests(self: Roster, record: Record) -> bool:
+    return _admits(self, record) and (record.body.pool is None or self.banned.isdisjoint(record.body.counts))
 
 
 def _yield_each_listing(self: Manifest, other: Manifest) -> Iterator[Record]:
@@ -132,14 +131,16 @@ MUTATIONS = {
     "any decision may exempt an update": patch.object(Roster, "exempts", _let_any_decision_exempt),
     "decisions replace each other": patch.object(Roster, "insert", _replace_rival_bans),
     "a ban does not filter the tail": patch.object(RecordSet, "with_decisions", _keep_tail),
-    "both copies of a guest's delta count": patch.object(RecordSet, "unsealed", property(_count_whole_tail)),
+    "a guest's ban keeps the whole pool out": patch.object(Roster, "admits", _refuse_pools_with_banned_guests),
+    "a guest's pools are not retracted": patch.object(Update, "involves", lambda self, keys: self.signer in keys),
     "losing updates do not return": patch.object(RecordSet, "with_manifest", _drop_losing_updates),
     "a retracted delta may be replayed": patch.object(Manifest, "leaves_room_for", _forget_retracted_deltas),
     "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),
-    "a removed sealer's guest updates count": patch.object(Roster, "admits", _admit_guests_of_removed_sealers),
+    "a removed sealer's pools count": patch.object(Roster, "admits", _admit_pools_of_removed_sealers),
     "an update that is listed twice counts twice": patch.object(Manifest, "iter_changed", _yield_each_listing),
     "a reset may build on a wrong sum": patch.object(admin, "check_reset", lambda *args, force: None),
     "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
     "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
     "an update sealed after a ban is not reported": patch.object(audit, "_find_late_updates", _find_nothing),
+    "a pool sealed after a ban is not reported": patch.object(audit, "_find_late_pools", _find_nothing),
 }

@@ -10,7 +10,7 @@ import msgspec
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import BlobRef, Decision, Manifest, Record, RecordSet, Replica, Update, iter_terms
 from spikemesh.swarm.ledger.pins import SumCheck, review_change
-from tests.swarm.crdt.builders import GENESIS, RUN_ID, make_manifest
+from tests.swarm.crdt.builders import RUN_ID, START, make_manifest
 
 TAIL_BUDGET = 12
 """A node with this many updates in its tail takes no more from peers."""
@@ -63,7 +63,7 @@ class Folder:
     @classmethod
     def create(cls) -> Folder:
         # A new record set has no cached values, which a mutation could leave behind.
-        return cls(Replica(RecordSet.initial(GENESIS, RUN_ID), Total()))
+        return cls(Replica(RecordSet.initial(START.roster.genesis, RUN_ID), Total()))
 
     @property
     def records(self) -> RecordSet:

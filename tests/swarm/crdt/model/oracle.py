@@ -27,19 +27,27 @@ INVITES = {"default": DEFAULT, "a": b"invite a", "b": b"invite b"}
 
 
 class Work(NamedTuple):
-    """An update. `value` is its delta, and `worker` differs from `signer` if a guest has trained it."""
+    """An update. `value` is its delta, and a pool has `guests`."""
 
     id: bytes
     signer: bytes
-    worker: bytes
+    guests: frozenset[bytes]
     invite: bytes | None
     value: int
     rollback_id: int
     clock: int
 
     @property
-    def is_guest(self) -> bool:
-        return self.worker != self.signer
+    def is_pool(self) -> bool:
+        return bool(self.guests)
+
+    @property
+    def trainers(self) -> Set[bytes]:
+        return self.guests or {self.signer}
+
+    @property
+    def keys(self) -> Set[bytes]:
+        return self.guests | {self.signer}
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,9 +88,9 @@ class Order:
     reset: HistoryReset | None = None
 
     def excludes(self, work: Work) -> bool:
-        if work.signer in self.banned or work.worker in self.banned:
+        if work.signer in self.banned:
             return True
-        if work.is_guest:
+        if work.is_pool:
             return work.signer in self.removed_sealers
         return work.invite in self.revoked and work.signer not in self.revoked[work.invite]
 
@@ -142,13 +150,13 @@ class Rules:
         return any(self.is_kept(key, revoked) for revoked in self.revoked)
 
     def is_welcome(self, work: Work) -> bool:
-        if work.is_guest:
-            return work.signer in self.sealers and work.worker not in self.banned
+        if work.is_pool:
+            return work.signer in self.sealers
         return self.is_member(work.signer, work.invite)
 
     def is_exempt(self, work: Work) -> bool:
-        verdicts = {work.id in order.exempt for order in self.orders if order.excludes(work)}
-        return verdicts == {True}
+        answers = {work.id in order.exempt for order in self.orders if order.excludes(work)}
+        return answers == {True}
 
     def is_void(self, seal: Seal) -> bool:
         return any(seal.signer in reset.removed_sealers and reset.rank <= seal.reset.rank for reset in self.resets)
@@ -197,10 +205,7 @@ class View:
     @cached_property
     def unsealed(self) -> tuple[Work, ...]:
         """The updates of the tail that count, in the order in which they would be sealed."""
-        guests = [work for work in self.tail if work.is_guest]
-        repeats = {work for work in guests for other in guests if other.value == work.value and other.id < work.id}
-        counting = [work for work in self.tail if work not in repeats]
-        return tuple(sorted(counting, key=lambda work: work.clock))
+        return tuple(sorted(self.tail, key=lambda work: work.clock))
 
     @cached_property
     def counting(self) -> Mapping[bytes, Work]:
@@ -248,7 +253,8 @@ def make_order(view: View, action: Action | None, earlier: View | None, order_id
             dropped=view.counting.keys() - remaining,
         )
         order = replace(order, num_updates=len(history), removed_sealers=reset.removed_sealers, reset=reset)
-    exempt = {work.id for work in view.unsealed if order.excludes(work) and work.worker not in retracted_workers}
+    affected = [work for work in view.unsealed if order.excludes(work) or work.guests & order.banned]
+    exempt = {work.id for work in affected if not work.keys & retracted_workers}
     return replace(order, exempt=exempt)
 
 
@@ -288,7 +294,7 @@ def _list_removed(view: View, action: Action | None, retracted_workers: Set[byte
     elif isinstance(action, Retract):
         new = dict.fromkeys(action.ids, "retracted")
     else:
-        new = {work.id: "retracted" for work in view.log if work.worker in retracted_workers}
+        new = {work.id: "retracted" for work in view.log if work.keys & retracted_workers}
     return {**new, **view.seal.reset.removed}
 
 

@@ -15,10 +15,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt import Decision, Guest, History, Manifest, Record, make_push, respond
+from spikemesh.swarm.crdt import Decision, History, Manifest, Record, make_push, respond
 from spikemesh.swarm.crdt.moderation import Action, Rollback
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles import admin
+from tests.support.sim.fixtures import describe_pool
 from tests.swarm.crdt.builders import GENESIS, finish_decision, make_record
 from tests.swarm.crdt.model.invariants import Change, check_change, require
 from tests.swarm.crdt.model.node import Folder, read_sum, sign
@@ -83,8 +84,8 @@ class World:
             self.faults["full disk"] += 1
             return
         view = node.view.with_work([self.works[record.id]])
-        if len(view.tail) - len(view.unsealed) > len(node.view.tail) - len(node.view.unsealed):
-            self.faults["guest delta accepted twice"] += 1
+        if view is not node.view and self.works[record.id].guests & view.rules.banned:
+            self.faults["pool with a banned guest"] += 1
         self._change(node, node.folder.with_record(record), view)
 
     def offer_decisions(self, node: Node, decisions: Sequence[Decision]) -> None:
@@ -145,7 +146,7 @@ class World:
     # --- Signing
 
     def sign_update(
-        self, node: Node, signer: bytes, invite: bytes | None, value: int, seq: int = 1, guest: bytes | None = None
+        self, node: Node, signer: bytes, invite: bytes | None, value: int, seq: int = 1, guests: Sequence[bytes] = ()
     ) -> Record:
         """Return an update that was trained on the model of `node`."""
         rollback_id = node.folder.records.manifest.body.rollback_id
@@ -154,13 +155,13 @@ class World:
             signer,
             seq,
             invite,
-            guest=None if guest is None else Guest(guest, 0),
             delta_hash=value.to_bytes(32, "little"),
             rollback_id=rollback_id,
             clock=clock,
+            **(describe_pool(guests) if guests else {}),
         )
         self.records.append(record)
-        self.works[record.id] = Work(record.id, signer, guest or signer, invite, value, rollback_id, clock)
+        self.works[record.id] = Work(record.id, signer, frozenset(guests), invite, value, rollback_id, clock)
         return record
 
     def seal(self, node: Node) -> None:

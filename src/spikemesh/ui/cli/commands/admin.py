@@ -11,6 +11,7 @@ and `members` and `log` must work without them.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ import typer
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.model_functions import SPIKING_MODEL
-from spikemesh.run.admin.history import LogEntry, read_budget, read_log, read_members
+from spikemesh.run.admin.history import LogEntry, Member, read_budget, read_log, read_members
 from spikemesh.run.config.parsing import check_invite_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
@@ -34,7 +35,13 @@ from spikemesh.ui.cli.options import (
     PREVIEW_OPTION,
     YES_OPTION,
 )
-from spikemesh.ui.cli.render.moderation import confirm_preview, describe_delivery, format_time_since, print_outcome
+from spikemesh.ui.cli.render.moderation import (
+    MAX_LISTED_GUESTS,
+    confirm_preview,
+    describe_delivery,
+    format_time_since,
+    print_outcome,
+)
 from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_token_progress, quote_path
@@ -141,7 +148,7 @@ def sealer(
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Let a member's node seal updates and validate guests, or end that.
+    """Let a member's node seal updates and pool those of guests, or end that.
 
     The run continues without the admin while any sealer is online. A sealer is trusted with the weights, but cannot
     invite, ban or roll back. If your node has found a wrong sum, removing a sealer also returns to your newest restore
@@ -161,11 +168,20 @@ def sealer(
 
 
 @admin.command(cls=Subcommand)
-def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, JSON_OPTION] = False) -> None:
-    """List a run's members, their updates, the sealers and the invites.
+def members(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    all_guests: Annotated[
+        bool, typer.Option("--all", help=f"List all guests, instead of the {MAX_LISTED_GUESTS} with the most tokens.")
+    ] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """List a run's members and guests, their updates, the sealers and the invites.
 
     A node appears here once it has published an update or is a sealer. Its name and its tokens come from its updates,
     and it chooses them itself, so identify a person by their invite.
+
+    A guest appears once a sealer has used one of its updates. Its reputation is near 0 if its updates are noise, and
+    decides whether it is established, which frees it from the limits on new keys.
     """
     result = read_members(RunFolder.open_existing(folder))
     if as_json:
@@ -183,13 +199,46 @@ def members(folder: Annotated[Path, FOLDER_ARGUMENT], as_json: Annotated[bool, J
             "" if member.last_time_s is None else format_time_since(member.last_time_s),
         )
         for member in result.members
+        if not _is_guest(member)
     ]
     counts = ("updates", "removed", "tokens")
     print_table(("key", "name", "role", "invite", *counts, "last update"), rows, right=counts)
+    if guests := [member for member in result.members if _is_guest(member)]:
+        _print_guests(guests, len(guests) if all_guests else MAX_LISTED_GUESTS)
     print(f"\nsealers: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
     print(f"active invites: {escape_name(', '.join(result.active_invites)) or 'none'}")
     if result.revoked_invites:
         print(f"revoked invites: {escape_name(', '.join(result.revoked_invites))}")
+
+
+def _is_guest(member: Member) -> bool:
+    return member.standing is not None and member.role in ("guest", "banned")
+
+
+def _print_guests(guests: Sequence[Member], limit: int) -> None:
+    def describe_standing(guest: Member) -> str | None:
+        return "banned" if guest.role == "banned" else guest.standing
+
+    standings = ", ".join(f"{count} {text}" for text, count in Counter(map(describe_standing, guests)).most_common())
+    num_tokens = sum(guest.num_tokens for guest in guests)
+    print(f"\n{format_count(len(guests), 'guest')} with {num_tokens:,} tokens: {standings}")
+    rows = [
+        (
+            guest.key[:ID_DIGITS],
+            guest.name,
+            describe_standing(guest),
+            f"{guest.reputation:.2f}",
+            guest.num_updates,
+            guest.num_removed,
+            f"{guest.num_tokens:,}",
+            format_time_since(guest.last_time_s or 0),
+        )
+        for guest in sorted(guests, key=lambda guest: -guest.num_tokens)[:limit]
+    ]
+    numbers = ("reputation", "updates", "removed", "tokens")
+    print_table(("key", "name", "standing", *numbers, "last update"), rows, right=numbers)
+    if len(guests) > limit:
+        print(f"and {len(guests) - limit} more; --all lists them")
 
 
 @admin.command(cls=Subcommand)
@@ -211,7 +260,8 @@ def log(
     """List a run's updates, oldest first.
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
-    in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`.
+    in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. A pool is
+    the sum of some guests' updates, which a sealer has published. `--json` lists its guests.
 
     \b
     Example:
@@ -249,7 +299,7 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
         entry.worker[:ID_DIGITS],
         entry.name,
-        "(guest)" if entry.is_guest else entry.invite,
+        entry.invite if entry.guests is None else f"(pool of {format_count(len(entry.guests), 'guest')})",
         entry.round,
         format_bytes(entry.num_bytes),
         "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",
@@ -288,6 +338,9 @@ def ban(
     ticket needs a new one. If the invite belongs to one person, ban the invite.
     Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
 
+    Guests' updates are added up in pools, which can only be removed as a whole. For a guest or a sealer, --retract
+    therefore also removes other guests' work, and the command first lists whose.
+
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
 
     \b
@@ -315,7 +368,7 @@ def retract(
 ) -> None:
     """Remove updates from the model, exactly.
 
-    The command first shows how much work would be lost, and the evaluation loss with and without them. Later
+    The command first shows whose work would be lost, and the evaluation loss with and without them. Later
     updates stay. If others have already trained on top of a harmful update, `spikemesh admin rollback` usually gives a
     better model. Only the run's admin can retract.
 
@@ -369,7 +422,7 @@ def sync(
 ) -> None:
     """Exchange updates with peers and buckets once, and exit.
 
-    On a sealer, this also validates the updates that guests have left in a bucket, and seals all updates, which
+    On a sealer, this also pools the updates that guests have left in a bucket, and seals all updates, which
     frees the workers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
     command regularly, for example from cron.
 

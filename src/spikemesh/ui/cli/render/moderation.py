@@ -18,7 +18,7 @@ from pathlib import Path
 import typer
 
 from spikemesh.errors import ModerationError
-from spikemesh.run.admin.outcome import Outcome
+from spikemesh.run.admin.outcome import GuestWork, Outcome
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.utils.units import (
     ID_DIGITS,
@@ -28,6 +28,8 @@ from spikemesh.utils.units import (
     nats_to_bits,
     quote_path,
 )
+
+MAX_LISTED_GUESTS = 20
 
 MEMBER_POINT_HINT = "Ask for the file, and pass it to `--restore` of `spikemesh admin sealer`"
 
@@ -103,6 +105,7 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     yield from _describe_sum(preview)
     removed = format_count(len(preview.removed_updates), "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
+    yield from _describe_removed_guests(preview.removed_guests)
     if preview.removed_updates and preview.budget_tokens is not None:
         yield from _describe_remaining(preview)
     if preview.num_restored_updates:
@@ -115,6 +118,17 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"evaluation loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
     for risk in preview.risks.values():
         yield f"warning: {risk}"
+
+
+def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
+    if guests:
+        yield f"the removed pools hold the work of {format_count(len(guests), 'guest')}:"
+    for guest in guests[:MAX_LISTED_GUESTS]:
+        work = f"{format_count(guest.num_updates, 'update')}, {guest.num_tokens:,} tokens"
+        yield f"  {guest.key[:ID_DIGITS]} {escape_name(guest.name)}: {work}"
+    if others := guests[MAX_LISTED_GUESTS:]:
+        num_tokens = sum(guest.num_tokens for guest in others)
+        yield f"  and {len(others)} more with {num_tokens:,} tokens, whom --dry-run --json lists"
 
 
 def _describe_budget_change(outcome: Outcome) -> str:
