@@ -156,10 +156,13 @@ class Code(StrEnum):
     SEAL_OVERDUE = auto()
     BRANCH_WAITING = auto()
     BUDGET_NEARLY_FULL = auto()
+    POOLING_PAUSED = auto()
 
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()
     UPDATE_NOT_MERGED = auto()
+    UPDATES_NOT_USED = auto()
+    NO_SEALER_FOR_GUEST = auto()
     NOT_ADVANCING = auto()
     NEURONS_SILENT = auto()
     DATASET_UNREACHABLE = auto()

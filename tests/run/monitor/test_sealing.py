@@ -15,6 +15,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor import health, sealing
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
+from spikemesh.run.monitor.pooling import PoolingStatistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
@@ -164,7 +165,7 @@ def test_member_is_told_when_it_is_named_and_removed() -> None:
 
 
 def test_node_that_was_named_while_offline_is_told() -> None:
-    stats = make_statistics(role="sealer", sealing=SealingStatistics(validates_guests=True))
+    stats = make_statistics(role="sealer", pooling=PoolingStatistics())
     (event,) = Announcer(Path("/nonexistent"), make_statistics(role="member"), uses_eval_data=True).poll(stats)
     assert event.code == Code.SEALER_ROLE_GAINED and "--eval-data" in event.hint
     assert not list(Announcer(Path("/nonexistent")).poll(stats))

@@ -31,6 +31,7 @@ SUMMARIES = frozenset(
         Code.FILES_LOST,
         Code.NO_PEERS_REACHABLE,
         Code.PEERS_DIVERGED,
+        Code.POOLING_PAUSED,
         Code.RELAY_UNREACHABLE,
         Code.UPDATE_NOT_MERGED,
     }
@@ -43,7 +44,7 @@ class Announcer:
 
     Args:
         last: The node's statistics from when it last stopped, if it has run before.
-        uses_eval_data: Whether the node would validate guests on its dataset if it became a sealer.
+        uses_eval_data: Whether the node would screen guests' updates on its dataset if it became a sealer.
     """
 
     def __init__(self, folder: Path, last: NodeStatistics | None = None, *, uses_eval_data: bool = False) -> None:
@@ -139,8 +140,10 @@ class Announcer:
         if self._role == "sealer" and stats.role != "sealer":
             yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
         elif self._role not in (None, "sealer") and stats.role == "sealer":
-            needs_text = stats.sealing.validates_guests and self._uses_eval_data
-            hint = "If its dataset differs from the run's, give it text to validate guests on (--eval-data)."
+            needs_text = stats.pooling is not None and self._uses_eval_data
+            hint = (
+                "If its dataset differs from the run's, give it text on which to screen guests' updates (--eval-data)."
+            )
             yield Notice.warning(
                 Code.SEALER_ROLE_GAINED,
                 "the admin has named this node as a sealer. Keep it running, because the run relies on its sealers",
@@ -183,6 +186,8 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
         yield format_token_progress(stats.num_tokens, stats.budget_tokens)
     if worker is not None and worker.state == "training" and worker.eta_s is not None:
         yield f"{format_duration(worker.eta_s)} left"
+    if worker is not None and (stats.num_own_tokens or stats.guest is not None):
+        yield f"{format_tokens(stats.num_own_tokens)} tokens credited to you"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if worker is not None:

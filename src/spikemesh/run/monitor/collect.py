@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     NodeStatistics,
@@ -21,6 +22,7 @@ from spikemesh.run.monitor.statistics import (
     WorkerShare,
     describe_curve,
 )
+from spikemesh.swarm.crdt import derive_pool_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -30,7 +32,7 @@ from spikemesh.swarm.transport import Route
 from spikemesh.utils.system import peak_rss_bytes
 
 MAX_LISTED = 16
-"""The maximum number of peers, and of workers, that are listed individually."""
+"""The maximum number of peers, of workers and of screened guests that are listed individually."""
 
 MAX_MISSING_SIGNERS = 64
 """The maximum length of `signers_missing_deltas`, which peers could otherwise make as long as they like."""
@@ -68,6 +70,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_records=len(records),
         num_updates=records.num_visible,
         num_own_updates=records.counts.get(node.id, 0),
+        num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,
         budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
@@ -94,6 +97,8 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         reset_number=manifest.body.reset.number,
         num_sealed=manifest.body.num_updates,
         sealers=tuple(key.hex() for key in records.sealers_in_turn),
+        guest=_describe_guest(node),
+        pooling=_describe_pooling(node),
         budget_bytes=node.ledger.budget_bytes,
         unsealed_bytes=records.tail_bytes,
         num_reversible=node.ledger.archive.num_reversible + len(records.unsealed),
@@ -102,6 +107,55 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         retracted_updates=() if own_tally is None else tuple(update.hex() for update in own_tally.retracted),
         lost_files=node.repair.lost_files,
         buckets=tuple(map(_describe_bucket, node.buckets)),
+    )
+
+
+def _describe_guest(node: Node) -> GuestStatistics | None:
+    if node.role != "guest":
+        return None
+    records = node.ledger.records
+    credit = records.count_credit(node.id)
+    entry = records.guests.get(node.id)
+    totals = node.submitter.totals
+    unreachable_s = 0.0
+    if totals.unreachable_since_s is not None and node.ledger.outbox.unsent:
+        unreachable_s = node.clock.monotonic_s() - totals.unreachable_since_s
+    return GuestStatistics(
+        num_credited_updates=credit.num_updates,
+        num_credited_tokens=credit.num_tokens,
+        is_established=entry is not None and entry.is_established,
+        num_submitted=totals.num_submitted,
+        num_unused=totals.num_unused,
+        num_unused_in_a_row=totals.num_unused_in_a_row,
+        last_reason=str(totals.last_reason or ""),
+        unreachable_s=unreachable_s,
+    )
+
+
+def _describe_pooling(node: Node) -> PoolingStatistics | None:
+    pooler = node.pooler
+    if pooler is None or not node.context.is_sealer:
+        return None
+    guests = pooler.guests
+    newest_first = reversed(pooler.queue.log.screened.items())
+    screened = []
+    for key, found in heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: item[1].num_updates):
+        screened.append(
+            ScreenedGuest(
+                id=key.hex(),
+                name=found.name,
+                reputation=guests[key].reputation if key in guests else 0.0,
+                num_rejected=found.num_updates,
+                reason=str(found.reason),
+            )
+        )
+    return PoolingStatistics(
+        num_guests=len(guests),
+        num_established=sum(entry.is_established for entry in guests.values()),
+        num_queued=pooler.queue.num_updates,
+        num_pools=node.ledger.records.count_credit(derive_pool_key(node.id)).num_updates,
+        screened=tuple(screened),
+        outage=pooler.outage,
     )
 
 

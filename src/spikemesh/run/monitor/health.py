@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
@@ -121,6 +122,8 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
 def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
     """Return the notice of a running worker whose run has spent its budget."""
     num_unpublished = 0 if stats.worker is None else stats.worker.num_unpublished
+    if stats.guest is not None:
+        num_unpublished += stats.guest.num_unused
     text = f"the run's budget of {format_tokens(stats.budget_tokens or 0)} tokens has been trained"
     hint = _suggest_model_use(stats, folder)
     if not stats.num_own_updates and num_unpublished:
@@ -193,6 +196,10 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             hint="Check your network. If the peers have new addresses, join again with a fresh ticket. If they are "
             "training too and the outage lasts many rounds, only the side with more updates will count.",
         )
+    if stats.guest is not None:
+        yield from iter_guest_problems(stats.guest)
+    if stats.pooling is not None:
+        yield from iter_pooling_problems(stats.pooling)
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(
             Code.BRANCH_WAITING,

@@ -21,13 +21,13 @@ class MemberList(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         members: Those with the most updates first.
-        num_refused: The number of refused or withheld updates, by key in hex. Only their worker and the sealers
-            know of such updates.
+        num_unused: The number of updates that were withheld or that no pool has used, by key in hex. Only their worker
+            and its sealer know of such updates.
         peer_names: The display names of this node's peers, which need not be members, by key in hex.
     """
 
     members: tuple[Member, ...] = ()
-    num_refused: Mapping[str, int] = {}
+    num_unused: Mapping[str, int] = {}
     peer_names: Mapping[str, str] = {}
 
 

@@ -54,7 +54,7 @@ class Recorder:
             with self._logging_errors("the TensorBoard log", "warning"):
                 self._tensorboard = TensorBoardWriter(decode_path(session.config.tensorboard))
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
-        self._refused_before = Counter(self._member_list.num_refused)
+        self._unused_before = Counter(self._member_list.num_unused)
         self._listed_digest = b""  # These two hashes identify the records and the model that were last saved.
         self._sampled_digest = b""
 
@@ -91,10 +91,14 @@ class Recorder:
     def _start_member_list(self) -> MemberList:
         """Return a list that lacks only the members. This reads state that only the event loop may touch."""
         node = self._node
-        worker = self._get_statistics().worker
-        refused = Counter({node.id.hex(): worker.num_unpublished if worker else 0})
+        stats = self._get_statistics()
+        unused = Counter({stats.id: stats.worker.num_unpublished if stats.worker else 0})
+        if stats.guest is not None:
+            unused[stats.id] += stats.guest.num_unused
+        screened = () if stats.pooling is None else stats.pooling.screened
+        unused.update({guest.id: guest.num_rejected for guest in screened})
         return MemberList(
-            num_refused=dict((self._refused_before + refused).most_common(256)),
+            num_unused=dict((self._unused_before + unused).most_common(256)),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
         )
 

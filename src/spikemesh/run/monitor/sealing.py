@@ -151,7 +151,6 @@ class SealingMonitor:
             contacts=tuple(self._describe_contact(key, now_s) for key in sealers),
             has_other_members=self._has_other_members(),
             is_admin=node.admin is not None,
-            validates_guests=node.pooler is not None,
             silent_s=now_s - self._last_sign_s,
             num_unanswered=self._num_unanswered,
             due_s=now_s - self._due_since_s,

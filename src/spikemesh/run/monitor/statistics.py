@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from spikemesh.notices import Notice
+from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
@@ -149,7 +150,7 @@ class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
     eta_s: float | None = None
     """Estimated time until the budget is spent, at the swarm's speed during this node's recent rounds."""
     num_unpublished: int = 0
-    """Number of this node's updates since it started that failed the self-check or that a sealer refused."""
+    """Number of this node's updates since it started that failed the self-check."""
     notices: tuple[Notice, ...] = ()
     """The current problems of training, most serious first."""
     restart_hint: str = ""
@@ -206,8 +207,6 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this node knows of a member that is not a sealer."""
     is_admin: bool = False
     """Whether this node has the admin key, with which its owner can name sealers and remove updates."""
-    validates_guests: bool = False
-    """Whether the run is public, and this node can judge updates if it is a sealer."""
     silent_s: float = 0.0
     """Seconds since the last sign of life of any sealer."""
     num_unanswered: int = 0
@@ -256,6 +255,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of all updates, including those that the admin has removed. `num_updates` leaves those out."""
     num_updates: int
     num_own_updates: int
+    num_own_tokens: int = 0
+    """This node's credit: the tokens of its updates that count, over the whole run."""
     num_tokens: int = 0
     """The run's progress: the number of tokens in the updates that count, as their workers report it."""
     budget_tokens: int | None = None
@@ -300,8 +301,12 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_sealed: int = 0
     """The length of the history."""
     sealers: tuple[str, ...] = ()
-    """The keys of the nodes that seal updates and validate guests, in the order in which they act."""
+    """The keys of the nodes that seal updates and pool those of guests, in the order in which they act."""
     sealing: SealingStatistics = SealingStatistics()
+    guest: GuestStatistics | None = None
+    """None unless this node is a guest."""
+    pooling: PoolingStatistics | None = None
+    """None unless this node is a sealer of a public run, and has the means to screen updates."""
     budget_bytes: int = 0
     """The disk budget for deltas."""
     unsealed_bytes: int = 0

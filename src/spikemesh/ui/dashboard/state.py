@@ -44,7 +44,6 @@ MAX_EVENTS = 50
 MAX_MESSAGE_CHARS = 400
 LOG_TAIL_BYTES = 128 << 10
 
-ALSO_SHOWN_EVENTS = frozenset({Code.GUEST_UPDATE_JUDGED})
 HIDDEN_EVENTS = frozenset({Code.PROGRESS_UPDATE})
 """The exceptions to the rule that the page shows all events except those of level debug."""
 
@@ -113,7 +112,7 @@ class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int = 0
     num_tokens: int = 0
     num_removed: int = 0
-    num_refused: int = 0
+    num_unused: int = 0
     last_time_s: int | None = None
 
 
@@ -231,15 +230,15 @@ def _read_member_list(path: Path) -> State:
             num_updates=member.num_updates,
             num_tokens=member.num_tokens,
             num_removed=member.num_removed,
-            num_refused=saved.num_refused.get(member.key, 0),
+            num_unused=saved.num_unused.get(member.key, 0),
             last_time_s=member.last_time_s,
         )
         for member in saved.members
     }
-    # Add a row for each key of which this node has only refused updates.
-    for key, count in saved.num_refused.items():
+    # Add a row for each key of which this node has only unused updates.
+    for key, count in saved.num_unused.items():
         name = sanitize_line(saved.peer_names.get(key, ""))
-        rows.setdefault(key, MemberRow(id=key[:ID_DIGITS], name=name, role="none merged", num_refused=count))
+        rows.setdefault(key, MemberRow(id=key[:ID_DIGITS], name=name, role="none merged", num_unused=count))
     names = {key[:ID_DIGITS]: sanitize_line(name) for key, name in saved.peer_names.items()}
     return {"members": [*rows.values()], "peer_names": names}
 
@@ -255,7 +254,7 @@ def _read_events(path: Path) -> list[LoggedEvent]:
     events = [
         event
         for event in decode_lines(data, LoggedEvent)
-        if (event.level != "debug" or event.event in ALSO_SHOWN_EVENTS) and event.event not in HIDDEN_EVENTS
+        if event.level != "debug" and event.event not in HIDDEN_EVENTS
     ]
     return [
         msgspec.structs.replace(event, message=_clean_message(event.message), hint=_clean_message(event.hint))

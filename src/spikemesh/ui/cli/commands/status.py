@@ -20,6 +20,7 @@ import msgspec
 
 from spikemesh.errors import TicketError
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
+from spikemesh.run.monitor.pooling import REASONS, GuestStatistics, PoolingStatistics
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
@@ -44,12 +45,13 @@ NAME_COLUMNS = 15
 
 MAX_WORKERS = 5
 MAX_PEERS = 8
-"""The text output lists at most `MAX_WORKERS` workers and `MAX_PEERS` peers. `--json` lists more."""
+MAX_SCREENED = 5
+"""The text output lists at most this many workers, peers and screened guests. `--json` lists more."""
 
 ROLES = {
     "sealer": "sealer; this node seals updates",
     "member": "member",
-    "guest": "guest; a sealer validates each of your updates",
+    "guest": "guest; a sealer screens your updates and publishes them in its pools",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
     "revoked": "revoked; the admin has revoked the invite {invite}, so this node only follows the run",
@@ -113,6 +115,10 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     if stats.budget_tokens is not None:
         yield "progress", _describe_progress(stats, is_running=is_running)
     yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
+    if stats.guest is not None:
+        yield from _build_guest_rows(stats.guest)
+    if stats.pooling is not None:
+        yield from _build_pooling_rows(stats.pooling)
     for notice in find_notices(stats, is_running=is_running):
         yield notice.level, str(notice)
     yield from _build_resource_rows(stats)
@@ -175,6 +181,28 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
     if stats.signers_missing_deltas:
         signers = format_names([key[:10] for key in stats.signers_missing_deltas])
         yield "waiting", f"for updates by {signers}. No reachable peer has them"
+
+
+def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
+    credit = (
+        f"{format_tokens(guest.num_credited_tokens)} tokens in {format_count(guest.num_credited_updates, 'update')}"
+    )
+    yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"
+    if guest.num_submitted:
+        yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used since the node's last start"
+    if guest.last_reason in REASONS:
+        yield "", f"the last unused update did not count because {REASONS[guest.last_reason].cause}"
+
+
+def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]:
+    guests = f"{pooling.num_guests} known, {pooling.num_established} established"
+    queued = format_count(pooling.num_queued, "update")
+    yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
+    for index, guest in enumerate(pooling.screened[:MAX_SCREENED]):
+        label = "screened out" if index == 0 else ""
+        name = f"{guest.id[:10]} {escape_name(guest.name)}".strip()
+        rejected = format_count(guest.num_rejected, "update")
+        yield label, f"{name}: {rejected} ({guest.reason}), reputation {guest.reputation:.2f}"
 
 
 def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:

@@ -254,7 +254,7 @@ function showMembers() {
       number(whole.format(member.num_updates)),
       number(formatCount(member.num_tokens)),
       problems(member.num_removed),
-      problems(member.num_refused),
+      problems(member.num_unused),
       number(formatTime(member.last_time_s)),
     );
   });

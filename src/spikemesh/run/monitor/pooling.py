@@ -1,0 +1,148 @@
+"""The statistics of a guest and of a sealer in a public run, and the notices that follow from them.
+
+A sealer sends a guest only a code for why an update was not used. This module puts it into words, so a guest never
+shows text from another node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from spikemesh.notices import Code, Notice
+from spikemesh.utils.units import format_count, format_duration
+
+MIN_UNUSED_IN_A_ROW = 3
+"""A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
+
+QUIET_UNREACHABLE_S = 30.0
+"""A guest is told that no sealer takes its updates only after this long, because a sealer may just be restarting."""
+
+
+class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """What has become of this guest's updates. The counts of submitted and unused updates start with the node."""
+
+    num_credited_updates: int = 0
+    """The number of this guest's updates in the run's pools."""
+    num_credited_tokens: int = 0
+    is_established: bool = False
+    """Whether the newest pool that lists this guest says that it is free of the limits on new keys."""
+    num_submitted: int = 0
+    num_unused: int = 0
+    num_unused_in_a_row: int = 0
+    last_reason: str = ""
+    """Why the last unused update was not used. It is a key of `REASONS`."""
+    unreachable_s: float = 0.0
+    """For how long an update has been waiting although no sealer answers."""
+
+
+class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
+    """A guest whose updates this sealer has rejected since it started. Its name is untrusted text."""
+
+    id: str
+    name: str
+    reputation: float
+    num_rejected: int
+    reason: str
+    """Why the last of them was rejected. It is a key of `REASONS`."""
+
+
+class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """How this sealer pools its guests' updates."""
+
+    num_guests: int = 0
+    """The number of guests whose reputation this sealer knows, including those of other sealers."""
+    num_established: int = 0
+    num_queued: int = 0
+    """The number of updates that are being downloaded, or wait for the next pool."""
+    num_pools: int = 0
+    """The number of this sealer's pools in the model."""
+    screened: tuple[ScreenedGuest, ...] = ()
+    """Some guests whose updates were rejected, those with the most rejections first."""
+    outage: str | None = None
+    """Why this sealer cannot screen updates now, or None if it can."""
+
+
+class Reason(NamedTuple):
+    """Why an update was not used, as a clause that follows "because", and what the guest can do about it."""
+
+    cause: str
+    hint: str
+
+
+REASONS = {
+    "banned": Reason("the admin has banned this node", "Ask the run's admin why."),
+    "rolled back": Reason(
+        "the model that it was trained on has been discarded",
+        "Training continues on the current model. If this goes on, check that this node reaches its peers.",
+    ),
+    "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
+    "invalid": Reason(
+        "it breaks the run's rules",
+        "Install the version of spikemesh that the run uses, and do not change the run's settings.",
+    ),
+    "empty": Reason(
+        "it changes almost nothing",
+        "Check that the training loss falls. With your own training loop, check that the learning rate is not zero.",
+    ),
+    "copy": Reason(
+        "it repeats an update that the run already has",
+        "Run only one node with this folder's key, or replace the key with `spikemesh config FOLDER --new-identity`.",
+    ),
+    "low reputation": Reason(
+        "this node's recent updates do not lower the loss on the sealer's data",
+        "Train on the run's own dataset, and check your hardware with `spikemesh doctor`. A few good updates restore "
+        "this node's reputation.",
+    ),
+    "new key limit": Reason(
+        "this node is new, and new guests together get only a small share of each pool",
+        "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
+    ),
+    "withheld": Reason(
+        "the sealer has not published the pool that it was in",
+        "This need not be this node's fault. If it goes on, tell the run's admin.",
+    ),
+    "not delivered": Reason(
+        "no sealer had taken it when the next round ended",
+        "The sealers may be busy or offline, or your upload may be too slow. If you have limited it, raise the limit "
+        "(--max-mbit). With your own training loop, use longer rounds.",
+    ),
+}
+"""The words for each `Rejection`, and for an update that has not reached a sealer."""
+
+
+def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
+    """Yield a notice if this guest's work is being wasted."""
+    reason = REASONS.get(guest.last_reason)
+    if guest.unreachable_s > QUIET_UNREACHABLE_S:
+        yield Notice.warning(
+            Code.NO_SEALER_FOR_GUEST,
+            f"no sealer has taken this guest's updates for {format_duration(guest.unreachable_s)}, so its work does "
+            "not count",
+            hint="Check your network, and ask the run's admin whether a sealer is running. Training goes on, and the "
+            "newest update is sent when one is back.",
+            unreachable_s=guest.unreachable_s,
+        )
+    # An honest node never sends an invalid update by chance, so one is enough.
+    elif reason and guest.num_unused_in_a_row >= (1 if guest.last_reason == "invalid" else MIN_UNUSED_IN_A_ROW):
+        make_notice = Notice.info if guest.last_reason in ("new key limit", "finished") else Notice.warning
+        yield make_notice(
+            Code.UPDATES_NOT_USED,
+            f"your last {format_count(guest.num_unused_in_a_row, 'update')} did not count, most recently because "
+            f"{reason.cause}",
+            hint=reason.hint,
+            reason=guest.last_reason,
+            num_in_a_row=guest.num_unused_in_a_row,
+        )
+
+
+def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
+    """Yield a notice if this sealer cannot serve its guests."""
+    if pooling.outage is not None:
+        yield Notice.warning(
+            Code.POOLING_PAUSED,
+            "this sealer cannot screen its guests' updates, so they go to the other sealers, if there are any",
+            hint=f"It tries again every minute. The error was: {pooling.outage}",
+        )
