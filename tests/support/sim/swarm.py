@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.clock import run_inline
@@ -74,6 +75,7 @@ class Swarm:
         conditions: NetworkConditions | None = None,
         gossip: GossipConfig | None = None,
         measure_traffic: bool = False,
+        accepts_pools: bool = False,
     ) -> None:
         self.clock = VirtualClock()
         self.history = History()
@@ -83,6 +85,8 @@ class Swarm:
         self.members: dict[int, Member] = {}
         self.traffic = TrafficMeter()
         self._running: dict[int, AsyncExitStack] = {}
+        # The run keeps its id even if it is public, so that the signed fixtures stay valid.
+        self._genesis = msgspec.structs.replace(GENESIS, is_public=accepts_pools)
         self._seed = seed
         self._measure_traffic = measure_traffic
         self._network = Network(links=self.links, rng=random.Random(f"links {seed}"), observer=self._observe)
@@ -125,7 +129,7 @@ class Swarm:
             ledger: The node's records and merged updates. By default, the ledger is loaded from the member's store.
             prepare: Called with the node before the node starts, so that a test can modify the node.
         """
-        ledger = ledger or Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes)
+        ledger = ledger or Ledger(member.store, self._genesis, RUN_ID, THETA0, member.budget_bytes)
         stack = AsyncExitStack()
         rng = random.Random(f"node {self._seed} {member.index} {self.history.counts['start']}")
         transport = self.make_transport(member.index)
@@ -165,7 +169,7 @@ class Swarm:
         member.contacts = member.node.peers.addresses()
         member.node = None
         await self._running.pop(index).aclose()
-        reopened = Ledger(member.store, GENESIS, RUN_ID, THETA0, member.budget_bytes).replica
+        reopened = Ledger(member.store, self._genesis, RUN_ID, THETA0, member.budget_bytes).replica
         self.history.check_durability(index, before, reopened)
         self.history.check_digests([before, reopened])
 

@@ -34,25 +34,38 @@ from spikemesh.swarm.codec.decisions import (
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
-from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Decision, DecisionBody, Genesis, Guest, Invite, Manifest, Roster
+from spikemesh.swarm.crdt import (
+    WEIGHT_ONE,
+    BlobRef,
+    Decision,
+    DecisionBody,
+    Genesis,
+    Invite,
+    Manifest,
+    PoolEntry,
+    Roster,
+)
+from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER
+from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, MAX_POOL_ENTRIES
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
+from tests.support.sim.fixtures import describe_pool
 from tests.swarm.codec.examples import (
     ADMIN,
     ADMIN_KEY,
     AUTHOR,
     BODY,
     DECISION,
+    ENTRIES,
     GENESIS,
     GOLDEN,
-    GUEST_UPDATE,
     HISTORY,
     INVITE,
     INVITE_KEY,
     KEY,
     MANIFEST,
     PAGE,
+    POOL,
     PROOF,
     RESET_DECISION,
     ROSTER,
@@ -67,7 +80,7 @@ ENCODINGS = {
     "genesis": encode_genesis(GENESIS),
     "proof": encode(PROOF),
     "update": UPDATE.wire,
-    "guest_update": GUEST_UPDATE.wire,
+    "pool": POOL.wire,
     "decision": DECISION.wire,
     "reset_decision": RESET_DECISION.wire,
     "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
@@ -104,7 +117,6 @@ def test_signed_bytes_follow_the_specification() -> None:
     st.fixed_dictionaries(
         {
             "proof": st.sampled_from([None, PROOF]),
-            "guest": st.none() | st.builds(Guest, ids, st.integers(0, 1023)),
             "weight": st.integers(1, WEIGHT_ONE),
             "delta_hash": ids,
             "name": st.text(st.characters(codec="utf-8"), max_size=32),
@@ -120,10 +132,42 @@ def test_record_round_trip(fields: dict[str, object]) -> None:
     assert decode_record(record.wire, run_id=RUN_ID) == record and record.body == body
 
 
+entries = st.builds(
+    PoolEntry,
+    key=ids,
+    seq=counters,
+    round=st.integers(1, 1 << 20),
+    num_updates=st.integers(1, 127),
+    num_tokens=st.integers(0, 1 << 32),
+    name=st.text(st.characters(codec="utf-8"), max_size=8),
+    reputation=st.floats(allow_nan=False, allow_infinity=False),
+    is_established=st.booleans(),
+)
+
+
+@given(st.lists(entries, min_size=1, max_size=4, unique_by=lambda entry: entry.key))
+def test_pool_round_trip(guests: list[PoolEntry]) -> None:
+    record = sign_record(replace(POOL.body, **describe_pool(guests)), KEY)
+    assert decode_record(record.wire, run_id=RUN_ID) == record
+    assert [record.body.find_entry(guest.key) for guest in guests] == guests
+
+
 def test_largest_record_is_within_the_limit() -> None:
-    counts = dict.fromkeys(("rollback_id", "seq", "clock", "step", "time_s"), MAX_COUNTER) | {"num_tokens": MAX_TOKENS}
+    entry = replace(ENTRIES[0], seq=MAX_COUNTER, round=1 << 20, num_updates=127, name="🧠" * 8)
+    # A number takes 9 bytes from 2**32 on, and the total has room for only 63 of those.
+    guests = [
+        replace(entry, key=number.to_bytes(32, "big"), num_tokens=1 << (32 if number < 63 else 16))
+        for number in range(MAX_POOL_ENTRIES)
+    ]
     body = replace(
-        BODY, **counts, guest=Guest(AUTHOR, 1023), delta_bytes=1 << 31, round=1 << 20, name="🧠" * 32, loss_change=0.1
+        POOL.body,
+        **dict.fromkeys(("rollback_id", "clock", "step", "time_s"), MAX_COUNTER),
+        **describe_pool(guests),
+        seq=MAX_SEQ,
+        version_vector=bytes(MAX_WORKERS * VECTOR_ENTRY.size),
+        delta_bytes=1 << 31,
+        round=1 << 20,
+        name="🧠" * 32,
     )
     assert len(sign_record(body, KEY).wire) <= MAX_RECORD_BYTES
 

@@ -136,7 +136,7 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
 
         assert replica.accumulator == ZERO.accumulate((load_delta(body), body.weight) for body in visible)
         assert records.num_visible == len(visible)
-        assert records.counts == Counter(body.worker for body in visible)
+        assert records.counts == Counter(key for body in visible for key in body.counts)
         for key in records.counts:
             assert records.get_latest(key).seq == max(body.seq for body in visible if body.worker == key)
         assert records.rank >= old.records.rank or isinstance(item, Decision)

@@ -29,7 +29,7 @@ from spikemesh.swarm.crdt import (
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer
 from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.sync import MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
-from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_record
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_pool, make_record
 
 BODY = make_record(ADA).body
 ZERO = Accumulator.zero(1)
@@ -174,6 +174,11 @@ def test_push_is_bounded_and_starts_no_comparison() -> None:
 
 
 @cache
+def test_push_of_large_pools_fits_into_a_message() -> None:
+    pools = [make_pool(FOUNDER, [number.to_bytes(32, "big") for number in range(256)])] * MAX_RECORDS
+    assert 0 < len(transmit(make_push(make_replica([]), pools)).records) < MAX_RECORDS
+
+
 def make_crowded_replica() -> Replica:
     """Return a replica in which every range of up to two digits is too large to list, as is one of 62 digits."""
     return make_replica([*make_ids(12_000), *(number.to_bytes(32, "big") for number in range(256))])

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from spikemesh.errors import InvalidData, ModerationError
 from spikemesh.notices import Code
 from spikemesh.swarm.codec import sign_manifest
-from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Guest, Manifest, Record
+from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Manifest, Record
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback
 from spikemesh.swarm.crdt.sealing import seal
@@ -22,9 +22,8 @@ from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.store import get_blob_path
 from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
 from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_identity, make_update, peer_id
+from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, describe_pool, make_identity, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
-from tests.swarm.sync.bucket_run import ACCEPT_ALL
 
 POISON = 1e30
 
@@ -159,23 +158,6 @@ def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values() -> None:
     run_in_mesh("gossip", scenario, genesis=BUFFER_GENESIS)
 
 
-def test_guest_cannot_set_buffers() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, validation=ACCEPT_ALL)
-        guest = await mesh.join(1, invite=None)
-        for seq, buffers in enumerate((make_buffers(var=POISON), make_buffers()), 1):
-            record, delta = make_update(
-                1, seq, delta=make_delta_with(buffers.encode()), invite=None, run_id=mesh.run_id
-            )
-            guest.ledger.set_submission(record, delta)
-            await guest.submit(record)
-            await sealer.context.validator.wait_until_idle()
-            assert (await guest.submit(record)).state == ("refused" if buffers.arrays else "accepted")
-        assert not (await settle(mesh, 1)).arrays
-
-    run_in_mesh("gossip", scenario, genesis=replace(BUFFER_GENESIS, max_guest_workers=1))
-
-
 @each_backend
 def test_lost_buffers_are_rebuilt_or_downloaded(backend: str, tmp_path: Path) -> None:
     async def scenario(mesh: Mesh) -> None:
@@ -233,8 +215,8 @@ def test_invalid_buffers_are_not_admitted(name: str) -> None:
 
 def test_valid_buffers_need_a_member_and_a_run_that_has_them() -> None:
     assert safetensors.numpy.load(check_delta(VALID))["buffers"].tobytes() == VALID
-    with pytest.raises(InvalidData, match="guest"):
-        check_delta(VALID, guest=Guest(peer_id(2), 0))
+    with pytest.raises(InvalidData, match="pool"):
+        check_delta(VALID, invite=None, **describe_pool([peer_id(2)]))
     with pytest.raises(InvalidData):
         check_delta(VALID, GENESIS)
     body = replace(Manifest.initial(GENESIS, RUN_ID).body, signer=peer_id(0), buffers=BlobRef.describe(VALID))

@@ -44,8 +44,8 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
             yield field, value
     for value in (0, -1, 1 << 41, 1.0):
         yield "init_bytes", value
-    for value in (-1, 1025, None, 2.0):
-        yield "max_guest_workers", value
+    for value in (0, 1, None, "true"):
+        yield "is_public", value
     for value in (-65, 1, 1 << 63, -26.0, None):
         yield "fixed_point_exponent", value
     for value in ({"": 1}, {"x" * 257: 1}, {"a": math.nan}, {"a": math.inf}, {"a": None}, {"a": []}):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from spikemesh.swarm.codec import sign_proof
 from spikemesh.swarm.codec.records import DOMAIN
@@ -14,10 +15,11 @@ from spikemesh.swarm.crdt import Update
 from tests.swarm.codec.examples import (
     ADMIN,
     AUTHOR,
-    GUEST_UPDATE,
+    ENTRIES,
     INVITE,
     INVITE_KEY,
     KEY,
+    POOL,
     PROOF,
     RUN_ID,
     UPDATE,
@@ -43,7 +45,38 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     yield "as a map", sign(msgspec.msgpack.encode(VALID))
     for length in range(len(VALID)):
         yield f"only {length} fields", sign(msgspec.msgpack.encode([*VALID.values()][:length]))
+    for name, fields in _list_invalid_pools():
+        yield f"pool with {name}", sign(msgspec.msgpack.encode(replace(POOL.body, **fields)))
     yield from _encoding_attacks()
+
+
+def _list_invalid_pools() -> Iterator[tuple[str, dict[str, Any]]]:
+    used, demoted = ENTRIES
+    crowd = [replace(demoted, key=number.to_bytes(32, "big")) for number in range(257)]
+    yield "no entries", {"pool": (), "num_tokens": 0}
+    yield "too many entries", {"pool": crowd, "num_tokens": 0}
+    yield "descending keys", {"pool": (demoted, used)}
+    yield "a key twice", {"pool": (used, used), "num_tokens": 2 * used.num_tokens}
+    yield "a proof", {"proof": PROOF}
+    yield "more tokens than its entries", {"num_tokens": used.num_tokens + 1}
+    yield "tokens without updates", {"pool": (replace(used, num_updates=0),)}
+    yield (
+        "negative tokens",
+        {"pool": (used, replace(demoted, num_updates=1, num_tokens=-used.num_tokens)), "num_tokens": 0},
+    )
+    yield "an unknown field in an entry", {"pool": ([*msgspec.structs.astuple(used), 0],)}
+    invalid_values = {
+        "key": (b"", bytes(31), bytes(33), "x" * 32),
+        "seq": (0, (1 << 48) + 1),
+        "round": (0, (1 << 20) + 1),
+        "num_updates": (-1, 128, 1.0),
+        "name": ("x" * 33, "🧠" * 9, b"x"),
+        "reputation": (math.nan, math.inf, 1, None),
+        "is_established": (1, None),
+    }
+    for field, values in invalid_values.items():
+        for value in values:
+            yield f"{field} = {value!r:.60}", {"pool": (replace(used, **{field: value}),)}
 
 
 def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
@@ -62,7 +95,6 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
             [INVITE],
             [INVITE, PROOF.signature, 0],
         ),
-        "guest": ([OTHER_ID[1:], 0], [OTHER_ID, -1], [OTHER_ID, 1024], [OTHER_ID], [OTHER_ID, 0, 0]),
         "weight": (0, -1, 4097, 1 << 63, 1.0),
         "delta_hash": not_ids,
         "delta_bytes": (0, -1, 1 << 40),
@@ -82,7 +114,7 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "only a signature", valid[:64]
     yield "signature of another message", KEY.sign(body) + body
     yield "no signature", bytes(64) + body
-    yield "signature of another record", GUEST_UPDATE.wire[:64] + body
+    yield "signature of another record", POOL.wire[:64] + body
     s = int.from_bytes(valid[32:64], "little") + GROUP_ORDER
     yield "the same signature, unreduced", valid[:32] + s.to_bytes(32, "little") + body
     yield "trailing byte, signed", sign(body + b"\0")
@@ -92,9 +124,9 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "bytes in more bytes", sign(body.replace(b"\xc4\x20", b"\xc5\x00\x20", 1))
     yield "array in more bytes", sign(b"\xdc\x00\x0f" + body[1:])
     yield "float of 32 bits", sign(body[:-1] + b"\xca\x3f\x00\x00\x00")
-    unlistable = msgspec.structs.replace(UPDATE.body, version_vector=b"", seq=1 << 32)
+    unlistable = replace(UPDATE.body, version_vector=b"", seq=1 << 32)
     yield "seq that no version vector can list", sign(msgspec.msgpack.encode(unlistable))
-    yield "too long", sign(body + bytes(4096))
+    yield "too long", sign(body + bytes(30 << 10))
     yield "huge array", sign(b"\xdd\xff\xff\xff\xff" + body[1:])
     yield "huge bytes", sign(body.replace(b"\xc4\x20", b"\xc6\xff\xff\xff\xff", 1))
     yield "deep", sign(body[:-1] + b"\x91" * 700)

@@ -1,0 +1,218 @@
+"""A pool credits its guests, is removed as a whole, and is on a branch as long as its guests' rounds."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.run.admin.history import list_members
+from spikemesh.run.admin.outcome import compare
+from spikemesh.run.monitor.audit import audit
+from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, derive_pool_key, tallies
+from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback, decide, decide_restore
+from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER
+from spikemesh.swarm.crdt.sealing import seal
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_entry
+from tests.swarm.crdt.builders import (
+    ADA,
+    BO,
+    FOUNDER,
+    START,
+    Seal,
+    apply,
+    apply_draft,
+    make_manifest,
+    make_pool,
+    make_record,
+    merge,
+)
+from tests.swarm.crdt.test_branches import check_terms, make_update, train
+
+GUESTS = [(number + 1).to_bytes(4, "big").ljust(32) for number in range(200)]
+GUS, HAL, IDA = GUESTS[:3]
+TWO_SEALERS = apply(START, AddSealer(ADA))
+
+is_sealed_or_not = pytest.mark.parametrize("steps", [(), (Seal(),)], ids=["in the tail", "sealed"])
+
+
+def make_next_pool(records: RecordSet, sealer: bytes, guests: Iterable[bytes | PoolEntry], interval_s: int) -> Record:
+    worker = derive_pool_key(sealer)
+    seq = records.find_max_seq(worker) + 1
+    vector = records.make_version_vector(worker)
+    return make_pool(
+        sealer, guests, seq, weight=WEIGHT_ONE, clock=records.next_clock, time_s=seq * interval_s, version_vector=vector
+    )
+
+
+def pool(records: RecordSet, sealer: bytes, batches: Iterable[Sequence[bytes | PoolEntry]]) -> RecordSet:
+    for guests in batches:
+        records = records.insert([make_next_pool(records, sealer, guests, interval_s=10)])
+    return records
+
+
+def get_shares(records: RecordSet, signer: bytes) -> set[int]:
+    return {record.share for record in records.iter_visible() if record.body.signer == signer}
+
+
+def seal_and_follow(records: RecordSet, signer: bytes = FOUNDER) -> RecordSet:
+    """Seal, and derive the tallies from the last ones, as a node does."""
+    draft = seal(records, signer)
+    return records.with_manifest(make_manifest(draft.body, draft.history).with_tallies_from(records.manifest))
+
+
+# --- Credit
+
+
+@is_sealed_or_not
+def test_entries_credit_their_guests_and_tokens_count_once(steps: tuple[Seal, ...]) -> None:
+    first = make_pool(FOUNDER, [make_entry(GUS, 5, 2, num_tokens=20, is_established=True), HAL])
+    second = make_pool(FOUNDER, [make_entry(GUS, 9, 0, round=7, name="Gus", reputation=-1.0), IDA], seq=2)
+    records = apply(START, make_record(FOUNDER), first, *steps, second, *steps)
+    assert records.counts == {FOUNDER: 1, GUS: 2, HAL: 1, IDA: 1}
+    assert (records.num_tokens, records.count_credit(GUS), records.count_credit(FOUNDER)) == (23, (2, 20), (1, 1))
+    latest = records.get_latest(GUS)
+    assert (latest.seq, latest.round, latest.name, len(latest.pool)) == (9, 7, "Gus", 1)
+    assert records.get_latest(derive_pool_key(FOUNDER)) == second.body
+    assert [records.find_max_seq(key) for key in (GUS, FOUNDER, derive_pool_key(FOUNDER))] == [9, 1, 2]
+    assert {bytes.fromhex(member.key): (member.role, member.standing) for member in list_members(records)} == {
+        FOUNDER: ("sealer", None),
+        GUS: ("guest", "no longer established"),
+        HAL: ("guest", "new"),
+        IDA: ("guest", "new"),
+    }
+
+
+@is_sealed_or_not
+def test_sealer_cannot_use_up_the_numbers_of_a_member_by_listing_it(steps: tuple[Seal, ...]) -> None:
+    records = apply(START, make_record(BO), make_pool(FOUNDER, [make_entry(BO, MAX_COUNTER)]), *steps)
+    assert records.is_member(BO)
+    assert records.find_max_seq(BO) == records.get_latest(BO).seq == 1
+
+
+def test_pool_needs_a_public_run_and_must_not_claim_more_tokens_than_its_rounds_have() -> None:
+    assert not RecordSet.initial(GENESIS, RUN_ID).accepts(make_pool(FOUNDER, [GUS]))
+    records = RecordSet.initial(replace(GENESIS, is_public=True, budget_tokens=100, round_tokens=10), RUN_ID)
+    assert records.accepts(make_pool(FOUNDER, [make_entry(GUS, 1, 2, num_tokens=20)]))
+    assert not records.accepts(make_pool(FOUNDER, [make_entry(GUS, 1, 2, num_tokens=21), HAL]))
+
+
+def test_flood_of_keys_keeps_the_tallies_small_and_the_regular_guests_credit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tallies, "MAX_GUEST_TALLIES", 40)
+    records = START
+    for start in range(2, len(GUESTS), 9):
+        regulars = [GUS, HAL] if start < 40 else [GUS]
+        records = seal_and_follow(pool(records, FOUNDER, [[*regulars, *GUESTS[start : start + 9]]]))
+        assert len(records.manifest.tallies.guests) <= 40
+    assert (records.counts[GUS], records.counts[HAL], records.counts[GUESTS[-1]]) == (22, 5, 1)
+    assert records.num_tokens == 22 + 5 + 198
+
+    # Some guests of the removed pools have no tally to subtract from.
+    emptied = decide(records, Rollback(records.manifest.history[0].id)).records
+    assert not RecordSet(emptied.roster, emptied.manifest.with_tallies_from(records.manifest)).counts
+
+
+def test_active_workers_include_the_guests_of_all_sealers_and_forget_those_who_have_left() -> None:
+    records = TWO_SEALERS
+    for _ in range(3):
+        records = pool(records, FOUNDER, [GUESTS[:60]])
+        records = pool(records, ADA, [[make_entry(key, 1, 6) for key in GUESTS[60:100]]])
+    assert records.count_active_workers() == records.count_active_workers([GUS]) == 100
+    assert records.count_active_workers([BO]) == 101
+    assert pool(records, FOUNDER, [[GUS, HAL]] * 16).count_active_workers() == 2
+
+
+# --- Moderation
+
+POOLS = (make_pool(FOUNDER, [GUS, HAL]), make_pool(FOUNDER, [HAL], 2), make_pool(ADA, [make_entry(GUS, 2, 0), IDA]))
+
+
+@is_sealed_or_not
+@pytest.mark.parametrize(
+    ("action", "lost", "has_bystanders"),
+    [
+        (BanKey(GUS), {}, False),
+        (BanKey(GUS, retract=True), {GUS: 1, HAL: 1}, True),
+        (BanKey(IDA, retract=True), {IDA: 1}, False),
+        (BanKey(FOUNDER, retract=True), {GUS: 1, HAL: 2}, True),
+        (Retract((POOLS[1].id,)), {HAL: 1}, True),
+    ],
+)
+def test_retraction_removes_whole_pools_and_says_whose_work_goes(
+    steps: tuple[Seal, ...], action: BanKey | Retract, lost: dict[bytes, int], has_bystanders: bool
+) -> None:
+    before = apply(TWO_SEALERS, *POOLS, *steps)
+    outcome = compare(before, decide(before, action).records)
+    assert {bytes.fromhex(guest.key): guest.num_tokens for guest in outcome.removed_guests} == lost
+    assert ("pooled work" in outcome.risks) == has_bystanders
+
+    after = apply(before, action, Seal(ADA))
+    assert Counter(before.counts) - Counter(after.counts) == lost
+    assert not list(audit(after))
+    assert apply_draft(after, decide_restore(after, before)).counts == before.counts
+
+
+def test_pool_that_the_admin_had_not_seen_when_she_banned_a_guest_counts_and_is_reported() -> None:
+    records = apply(START, BanKey(GUS), POOLS[0], Seal())
+    assert records.counts[HAL] == 1
+    assert [(found.key, found.update) for found in audit(records)] == [(GUS.hex(), POOLS[0].id.hex())]
+    assert not list(audit(apply(records, Retract((POOLS[0].id,)))))
+
+
+# --- Branches
+
+
+@pytest.mark.parametrize("sealing", [(), (FOUNDER,), (ADA,), (FOUNDER, ADA)], ids=["none", "larger", "smaller", "both"])
+def test_partition_between_sealers_is_averaged_by_the_updates_of_their_guests(sealing: tuple[bytes, ...]) -> None:
+    """The smaller side has more pools, and more than could be averaged if pools were rounds."""
+    sides = {
+        FOUNDER: pool(TWO_SEALERS, FOUNDER, [GUESTS[:18]] * 3),
+        ADA: pool(TWO_SEALERS, ADA, [[key] for key in GUESTS[20:26]] * 3),
+    }
+    larger, smaller = (seal_and_follow(side, key) if key in sealing else side for key, side in sides.items())
+    healed = seal_and_follow(merge(larger, smaller))
+    assert (get_shares(healed, FOUNDER), get_shares(healed, ADA)) == ({FULL_SHARE * 3 // 4}, {FULL_SHARE // 4})
+    check_terms(larger, healed)
+
+
+def test_guests_of_a_discarded_branch_lose_their_credit() -> None:
+    num_rounds = MAX_AVERAGED_ROUNDS + 1
+    loser = seal_and_follow(pool(TWO_SEALERS, ADA, [[GUS]] * num_rounds), ADA)
+    assert loser.count_credit(GUS) == (num_rounds, num_rounds)
+    healed = seal_and_follow(merge(loser, pool(TWO_SEALERS, FOUNDER, [[HAL, IDA]] * num_rounds)))
+    assert (healed.count_credit(GUS), healed.num_tokens) == ((0, 0), 2 * num_rounds)
+
+
+def test_sealer_that_trains_is_on_one_branch_with_its_guests() -> None:
+    side = START
+    for _ in range(3):
+        side = pool(train(side, [FOUNDER], 1), FOUNDER, [[GUS, HAL]])
+    assert get_shares(side, FOUNDER) == {FULL_SHARE}
+    healed = merge(side, train(START, [BO], 3))
+    assert (get_shares(healed, FOUNDER), get_shares(healed, BO)) == ({FULL_SHARE * 3 // 4}, {FULL_SHARE // 4})
+
+
+def test_large_pools_that_cross_on_their_way_count_in_full() -> None:
+    ours = pool(TWO_SEALERS, FOUNDER, [[make_entry(GUS, 8, 8)]])
+    theirs = pool(TWO_SEALERS, ADA, [[make_entry(HAL, 8, 8)]])
+    assert {record.share for record in merge(ours, theirs)} == {FULL_SHARE}
+
+
+@pytest.mark.parametrize("member_round_s", [6, 60])
+def test_polls_of_a_bucket_neither_lower_a_share_nor_make_an_update_wait(member_round_s: int) -> None:
+    """Each sealer pools one update every 2 s, from 30 guests whose rounds take a minute. A poll takes 40 s."""
+    nodes = dict.fromkeys((FOUNDER, ADA, BO), TWO_SEALERS)
+    for time_s in range(2, 162, 2):
+        for sealer, guests in ((FOUNDER, GUESTS[:30]), (ADA, GUESTS[30:60])):
+            guest = guests[time_s // 2 % len(guests)]
+            nodes[sealer] = nodes[sealer].insert([make_next_pool(nodes[sealer], sealer, [guest], interval_s=2)])
+        if time_s % member_round_s == 0:
+            nodes[BO] = nodes[BO].insert([make_update(nodes[BO], BO, member_round_s)])
+        if time_s % 14 == 0:
+            nodes[FOUNDER] = seal_and_follow(nodes[FOUNDER])
+        if time_s % 40 == 0:
+            nodes = dict.fromkeys(nodes, merge(merge(nodes[FOUNDER], nodes[ADA]), nodes[BO]))
+            assert {record.share for record in nodes[BO].iter_visible()} == {FULL_SHARE}
