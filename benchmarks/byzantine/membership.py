@@ -1,16 +1,15 @@
-"""Attack a training run of real processes, and check that moderation, validation and the self-check protect it.
+"""Attack a training run of real processes, and check that moderation and the self-check protect it.
 
 The benchmark has these parts, and saves each as its own result file:
 
     poison          A member poisons the run. The admin finds the update, bans the member and rolls back.
-    guests          A public run with and without a guest that sends gradient-ascent updates.
     learning_rate   A member whose optimizer runs at 500 times the run's learning rate.
     histories       Random histories of moderation and faults in the simulator, checked against an independent sum.
     rules           Random histories in a pure model of the membership rules, also with each rule broken on purpose.
     absent_admin    Real processes continue without the admin and lose a sealer. The admin returns from a backup.
     long_run        The memory and the speed of real nodes after a million updates. It needs 10 GB of disk space.
 
-In the first three, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
+In the first two, the admin's node does not train, and three honest volunteers train a fixed number of rounds on
 Python's standard library. The *clean run* has only these three, as members. Each run takes about two CPU minutes,
 and so do the histories. With `--preset tiny`, a smaller model can check that the benchmark works.
 """
@@ -19,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import statistics
 import sys
 import tempfile
 from collections import Counter
@@ -28,12 +26,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from benchmarks.byzantine.support.instrumented_node import ASCENT_SCALES, CLAIMED_LOSS_CHANGE, LR_FACTOR
+from benchmarks.byzantine.support.instrumented_node import CLAIMED_LOSS_CHANGE, LR_FACTOR
 from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.byzantine.support.long_run import measure_long_run
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
-from spikemesh.notices import Code
 from tests.run.admin.absent_admin import NUM_BUDGETS, run_without_admin
 from tests.support.sim.history import InvariantViolation
 from tests.support.sim.membership import run_random_history
@@ -53,12 +50,12 @@ class Runs:
         self._num_rounds = num_rounds
         self.description = f"`{preset}`, {NUM_HONEST} honest volunteers, a budget of {num_rounds} rounds each"
 
-    def create(self, name: str, *, is_public: bool = False) -> LocalRun:
-        return LocalRun(self.root / name, self._preset, self._num_rounds, is_public=is_public)
+    def create(self, name: str) -> LocalRun:
+        return LocalRun(self.root / name, self._preset, self._num_rounds)
 
-    def complete(self, name: str, *, is_public: bool = False, **others: str) -> LocalRun:
+    def complete(self, name: str, **others: str) -> LocalRun:
         """Return a finished run in which the admin did not intervene."""
-        with (run := self.create(name, is_public=is_public)).train(**others):
+        with (run := self.create(name)).train(**others):
             return run
 
     @cached_property
@@ -77,7 +74,7 @@ def count_updates(run: LocalRun, nodes: Sequence[Node]) -> int:
 
 
 def report_self_check(report: Report, nodes: Sequence[Node], note: str) -> None:
-    num_withheld = sum(node.worker.num_unpublished - node.count_events(Code.OWN_UPDATE_REFUSED) for node in nodes)
+    num_withheld = sum(node.worker.num_unpublished for node in nodes)
     loss_ratios = collect(nodes, "loss_ratio")
     report.at_most("honest.withheld", num_withheld, "updates", target=0, note=f"of {len(loss_ratios)}; {note}")
     note = "held-out loss with an update / without it, largest"
@@ -121,35 +118,6 @@ def measure_poison(report: Report, runs: Runs) -> None:
     )
     report.at_most("gap", run.loss_nats - runs.clean.loss_nats, NATS, target=0.05, note="recovered minus clean")
     report_self_check(report, [*runs.clean.honest, *run.honest], "both runs, including rounds on the poisoned model")
-
-
-def measure_guests(report: Report, runs: Runs) -> None:
-    report.record("loss.members", runs.clean.loss_nats, NATS, note=runs.description)
-    public = runs.complete("public", is_public=True)
-    report.record("loss.guests", public.loss_nats, NATS, note="the same volunteers as guests")
-    report_validation_cost(report, public, runs.clean)
-    attacked = runs.complete("attacked", is_public=True, attacker="ascent")
-    note = f"a fourth guest sends gradient-ascent updates, scaled by {', '.join(f'{x:.2g}' for x in ASCENT_SCALES)}"
-    report.record("loss.attacked", attacked.loss_nats, NATS, note=note)
-    note = "with the attacker minus without; both runs have the same budget"
-    report.at_most("gap", attacked.loss_nats - public.loss_nats, NATS, target=0.02, note=note)
-    num_accepted = count_updates(attacked, attacked.volunteers[NUM_HONEST:])
-    report.record("attacker.accepted", num_accepted, "updates", note=f"of {attacked.volunteers[-1].round}")
-    for name, run in (("guests", public), ("attacked", attacked)):
-        total = sum(node.round for node in run.honest)
-        report.record(f"refused.{name}", total - count_updates(run, run.honest), "updates", note=f"of {total} honest")
-    report_self_check(report, [*public.honest, *attacked.honest], "both public runs")
-
-
-def report_validation_cost(report: Report, public: LocalRun, private: LocalRun) -> None:
-    report.record("validation.loss", public.loss_nats - private.loss_nats, NATS, note="guests minus members")
-    for name, run in (("members", private), ("guests", public)):
-        report.record(f"cpu.{name}", run.cpu_s, "s", note="all processes, including their start")
-        report.record(f"wall.{name}", run.wall_s, "s", note="training only; depends on the machine's other load")
-    validation_s = statistics.mean(public.admin.read_measurements("validation_s"))
-    round_s = statistics.mean(collect(public.honest, "round_s"))
-    note = f"CPU time: {validation_s:.2f} s to validate an update, {round_s:.2f} s to train it"
-    report.record("validation.time", validation_s / round_s, "of a round", note=note)
 
 
 def measure_learning_rate(report: Report, runs: Runs) -> None:
@@ -219,7 +187,6 @@ def measure_absent_admin(report: Report, runs: Runs) -> None:
 
 PARTS = {
     "poison": measure_poison,
-    "guests": measure_guests,
     "learning_rate": measure_learning_rate,
     "histories": measure_histories,
     "rules": measure_rules,

@@ -101,7 +101,7 @@ def make_messages() -> list[bytes]:
         codec.GetPartHashes(hash=RUN_ID),
         codec.PartHashes(total_bytes=9, hashes=ids),
         codec.Submission(record=b"record"),
-        codec.Verdict(state="refused", reason="harmful"),
+        codec.Receipt(seq=2, state="queued", retry_s=1.0, outcomes=(codec.Outcome(1, codec.Rejection.COPY),)),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),
         replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),

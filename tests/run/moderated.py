@@ -27,7 +27,7 @@ from tests.hang import HANG_S
 from tests.support.sim.fixtures import make_update
 
 LOOPBACK: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1, "seed": 0}
-"""The default seed follows from a random key, which would make losses and verdicts differ between test runs."""
+"""The default seed follows from a random key, which would make losses differ between test runs."""
 LAPTOP, DESKTOP, BOB = 1, 2, 3
 """The indices of the members' keys. Alice has a laptop and a desktop, and Bob uses the default invite."""
 

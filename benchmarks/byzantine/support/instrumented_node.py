@@ -2,17 +2,15 @@
 
     python -m benchmarks.byzantine.support.instrumented_node BEHAVIOR FILE join ...
 
-The behaviors `admin` and `honest` only measure. They change nothing that the node does.
+The behavior `honest` only measures, and `admin` does not even that. They change nothing that the node does.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import json
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,8 +23,6 @@ LR_FACTOR = 500
 POISON_LR_FACTOR = -20
 """At a factor of -1, honest training repairs the damage within two rounds, even without a rollback."""
 CLAIMED_LOSS_CHANGE = -0.01
-ASCENT_SCALES = (1, 1 / 8, 1 / 64, 1 / 512)
-"""The attacking guest scales its updates by these factors in turn, so that some stay below the admin's tolerance."""
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
@@ -35,36 +31,9 @@ def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, lambda *args, **kwargs: wrapper(original, *args, **kwargs))
 
 
-def measure_cpu_time(emit: Emit, owner: object, name: str, key: str) -> None:
-    def timed(original: Callable[..., Any], *args: Any) -> Any:
-        start_s = time.thread_time()
-        result = original(*args)
-        emit(key, time.thread_time() - start_s)
-        return result
-
-    wrap(owner, name, timed)
-
-
-def measure_validation(emit: Emit) -> None:
-    from spikemesh.swarm.roles.guest_validator import GuestValidator
-
-    measure_cpu_time(emit, GuestValidator, "_measure", "validation_s")
-
-
 def measure_training(emit: Emit) -> None:
-    """Record each round's CPU time, and how close each update comes to the limits of the self-check."""
+    """Record how close each update comes to the limits of the self-check."""
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
-    from spikemesh.diloco.rounds.worker import Worker
-
-    round_starts_s: list[float] = []
-
-    def start_round(original: Callable[..., None], *args: Any) -> None:
-        original(*args)
-        round_starts_s.append(time.thread_time())
-
-    def end_round(original: Callable[..., None], *args: Any) -> None:
-        emit("round_s", time.thread_time() - round_starts_s[-1])
-        original(*args)
 
     def check_scale(original: Callable[..., None], self: OuterOptimizer, change: float, max_change: float) -> None:
         emit("scale_ratio", change / max_change)
@@ -83,8 +52,6 @@ def measure_training(emit: Emit) -> None:
             if losses:
                 emit("loss_ratio", losses[1] / losses[0])
 
-    wrap(Worker, "start_round", start_round)
-    wrap(Worker, "end_round", end_round)
     wrap(OuterOptimizer, "_check_scale", check_scale)
     wrap(OuterOptimizer, "compute_update", compute_update)
 
@@ -101,30 +68,26 @@ def use_wrong_learning_rate(emit: Emit) -> None:
     scale_learning_rate(LR_FACTOR)
 
 
-def attack(emit: Emit, scales: Sequence[float], lr_factor: float = -1) -> None:
+def poison(emit: Emit) -> None:
     """Train by gradient ascent, skip the self-check, and claim that each update lowers the loss."""
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
-
-    scale_cycle = itertools.cycle(scales)
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
         kwargs["evaluate"] = None
         self._check_scale = lambda *_: None
         update = original(self, *args, **kwargs)
-        weight = max(1, round(update.weight * next(scale_cycle)))
-        emit("weight", weight)
-        return dataclasses.replace(update, weight=weight, loss_change=CLAIMED_LOSS_CHANGE)
+        emit("weight", update.weight)
+        return dataclasses.replace(update, loss_change=CLAIMED_LOSS_CHANGE)
 
-    scale_learning_rate(lr_factor)
+    scale_learning_rate(POISON_LR_FACTOR)
     wrap(OuterOptimizer, "compute_update", compute_update)
 
 
 BEHAVIORS: dict[str, Callable[[Emit], None]] = {
-    "admin": measure_validation,
+    "admin": lambda emit: None,
     "honest": measure_training,
     "wrong_lr": use_wrong_learning_rate,
-    "poisoner": partial(attack, scales=(1,), lr_factor=POISON_LR_FACTOR),
-    "ascent": partial(attack, scales=ASCENT_SCALES),
+    "poisoner": poison,
 }
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import resource
 import subprocess
 import sys
 import time
@@ -16,7 +15,6 @@ import numpy as np
 
 from benchmarks.common.datasets import InMemoryDataset
 from spikemesh.lm.presets import load_preset
-from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.monitor.statistics import WorkerStatistics
@@ -55,25 +53,20 @@ class Node(NodeProcess):
         lines = self._measurements.read_text().splitlines() if self._measurements.exists() else []
         return [value for name, value in map(json.loads, lines) if name == key]
 
-    def count_events(self, code: Code) -> int:
-        events = map(json.loads, (self.folder.path / "events.jsonl").read_text().splitlines())
-        return sum(event["count"] for event in events if event["event"] == code)
-
 
 class LocalRun:
     """An admin's node that does not train, three honest volunteers, and any further volunteers."""
 
-    def __init__(self, root: Path, preset: str, num_rounds: int, *, is_public: bool = False) -> None:
+    def __init__(self, root: Path, preset: str, num_rounds: int) -> None:
         root.mkdir()
         self.root = root
         self.num_rounds = num_rounds
-        self._is_public = is_public
         self.admin = Node(root / "admin", "admin", "--no-train")
         self.volunteers: list[Node] = []
         self._swarm = LocalSwarm([self.admin])
-        self.cpu_s = self.wall_s = self.loss_nats = float("nan")
+        self.loss_nats = float("nan")
         budget_tokens = NUM_HONEST * num_rounds * load_preset(preset).train.round_tokens
-        self._execute("init", "--preset", preset, "--tokens", budget_tokens, *(["--public"] if is_public else []))
+        self._execute("init", "--preset", preset, "--tokens", budget_tokens)
 
     @property
     def honest(self) -> list[Node]:
@@ -101,13 +94,13 @@ class LocalRun:
             write_pause(node.folder.path, None)
 
     def _start_paused(self, name: str, behavior: str) -> None:
-        """Start a guest in a public run, and otherwise a member with its own invite."""
+        """Start a member with its own invite."""
         index = len(self.volunteers)
         node = Node(self.root / name, behavior, "--seed", str(index))
         node.folder.path.mkdir()
         (node.folder.path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
         write_pause(node.folder.path, Pause(time.time()))
-        node.start(self.admin.wait_for_ticket() if self._is_public else self.command("admin invite", name)["ticket"])
+        node.start(self.command("admin invite", name)["ticket"])
         self.volunteers.append(node)
         self._swarm.workers.append(node)
 
@@ -126,16 +119,12 @@ class LocalRun:
 
         `others` maps the names of further volunteers to their behaviors.
         """
-        start_cpu_s = _get_children_cpu_s()
         with self._swarm:
             self.admin.start(str(self.admin.folder.path))
             self.admin.wait_for_ticket()
             self.add_volunteers(**{f"honest{index}": "honest" for index in range(NUM_HONEST)}, **others)
-            start_s = time.monotonic()
             yield
             self.wait_until(self._has_converged)
-            self.wall_s = time.monotonic() - start_s
-        self.cpu_s = _get_children_cpu_s() - start_cpu_s
         self.loss_nats = self._evaluate()
 
     def _has_converged(self) -> bool:
@@ -147,8 +136,3 @@ class LocalRun:
         text = bytes(InMemoryDataset.standard_library().held_out_text[:HELD_OUT_BYTES]).decode(errors="ignore")
         (path := self.root / "held_out.txt").write_text(text)
         return self.command("eval", "--data", path)["bits_per_byte"] * np.log(2)
-
-
-def _get_children_cpu_s() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime

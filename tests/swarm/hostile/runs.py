@@ -2,30 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import count
 from typing import Any, Literal
 
 import numpy as np
-import numpy.typing as npt
 from msgspec.structs import replace
-from spikemesh.swarm.roles.guest_validator import Validation
 
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
-    TOP_K,
     BlobPart,
     GetBlob,
     Hello,
     Message,
     PeerInfo,
-    QuantizedDelta,
+    Receipt,
+    Rejection,
     Submission,
-    Verdict,
     Welcome,
     decode_message,
-    encode_delta,
     encode_message,
 )
 from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update, make_push
@@ -34,12 +31,14 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from spikemesh.swarm.sync.bucket.layout import Folder
+from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, decode_receipts, name_submission
+from spikemesh.utils.files.scratch import Blob
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBucket
 from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from tests.support.sim.forgery import Forgery
+from tests.support.sim.guests import SIGNAL, QuadraticModel
 from tests.swarm.hostile.attacks import agree_with
 from tests.swarm.node.cluster import Cluster, make_budget_genesis, run_in_cluster
 from tests.swarm.transport.memory import MemoryTransport
@@ -47,26 +46,11 @@ from tests.swarm.transport.memory import MemoryTransport
 Backend = Literal["gossip", "bucket"]
 BACKENDS: tuple[Backend, ...] = ("gossip", "bucket")
 BUCKET = BucketConfig(period_s=1.0, max_period_s=2.0)
-MAX_GUEST_WORKERS = 2
 WEIGHT = WEIGHT_ONE // 8
 NEWCOMER = 9
 """The index of a member whose updates `Run.train` does not simulate, so that a test can use real rounds."""
 FIRST_KEY = 100
 """The index of the attacker's first key."""
-
-
-def compute_loss(theta: npt.NDArray[np.float32]) -> float:
-    """Return a loss that is linear in the weights, so that each delta changes it by a known amount."""
-    return 2.0 - float(np.mean(theta - THETA0, dtype=np.float64))
-
-
-def make_step(loss_change: float, seed: int) -> bytes:
-    """Return a delta that changes `compute_loss` by about `loss_change` at `WEIGHT`. Each seed gives another hash."""
-    indices = np.sort(np.random.default_rng(seed).choice(NUM_COORDINATES, NUM_COORDINATES // 2, replace=False))
-    values = np.full(len(indices), -2 * loss_change * WEIGHT_ONE / WEIGHT, np.float32)
-    return encode_delta(
-        QuantizedDelta.from_values(values, indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
-    )
 
 
 class Run:
@@ -76,10 +60,10 @@ class Run:
         self.cluster = cluster
         self.bucket = MemoryBucket() if backend == "bucket" else None
         self.nodes: dict[int, Node] = {}
-        self.deltas: dict[bytes, bytes] = {}
-        """Every delta that `sign` has seen, by hash."""
+        self.deltas: dict[bytes, Blob] = {}
+        """Every delta that `sign` or a node has seen, by hash."""
         self.honest_ids: set[bytes] = set()
-        self.evaluate = compute_loss
+        self.model = QuadraticModel()
         self._seeds = count()
 
     @property
@@ -89,15 +73,21 @@ class Run:
     async def start(self, number: int, **options: Any) -> Node:
         """Start or restart a node. `options` are passed to `Cluster.start`."""
 
-        def add_bucket(node: Node) -> None:
+        def prepare(node: Node) -> None:
+            insert = node.ledger.insert
+
+            def remember_and_insert(records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
+                self.deltas |= deltas
+                return insert(records, deltas)
+
+            node.ledger.insert = remember_and_insert  # type: ignore[method-assign]
             if self.bucket is not None:
                 client = BucketClient(self.bucket, run_inline)
                 rng = random.Random(number)
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=BUCKET))
 
-        validation = Validation(evaluate=lambda theta: self.evaluate(theta), compute_weight=lambda n: WEIGHT_ONE // n)
         contacts = self.nodes.values() if self.bucket is None else ()
-        node = await self.cluster.start(number, *contacts, prepare=add_bucket, validation=validation, **options)
+        node = await self.cluster.start(number, *contacts, prepare=prepare, **{"pooling": self.model.pooling} | options)
         self.nodes[number] = node
         return node
 
@@ -105,9 +95,9 @@ class Run:
         del self.nodes[number]
         await self.cluster.stop(number)
 
-    def sign(self, signer: int, seq: int = 1, loss_change: float = -0.01, **fields: Any) -> Record:
-        """Sign an update with this effect on the loss. `fields` are passed to `make_update`."""
-        defaults = {"delta": make_step(loss_change, next(self._seeds)), "weight": WEIGHT}
+    def sign(self, signer: int, seq: int = 1, signal: float = SIGNAL, **fields: Any) -> Record:
+        """Sign an update, which is harmful if `signal` is negative. `fields` are passed to `make_update`."""
+        defaults = {"delta": self.model.make_delta(THETA0, next(self._seeds), signal), "weight": WEIGHT}
         record, delta = make_update(signer, seq, run_id=self.cluster.run_id, **defaults | fields)
         self.deltas[record.body.delta_hash] = delta
         return record
@@ -139,9 +129,14 @@ class Run:
     async def converge(self) -> None:
         await self.cluster.wait_until_equal(*self.nodes.values())
 
-    def list_guest_updates(self) -> list[Update]:
-        """Return the validated updates of guests that count at the founder's node, oldest first."""
-        return [body for body in get_visible(self.admin.ledger.records).values() if body.guest is not None]
+    def list_pools(self) -> list[Update]:
+        """Return the pools that count at the founder's node, oldest first."""
+        return [body for body in get_visible(self.admin.ledger.records).values() if body.pool is not None]
+
+    def count_pooled(self, key: bytes | None = None) -> int:
+        """Return how many updates of this guest, or of all guests, those pools contain."""
+        entries = (entry for pool in self.list_pools() for entry in pool.pool or ())
+        return sum(entry.num_updates for entry in entries if key in (None, entry.key))
 
     def assert_exact_sum(self, node: Node) -> None:
         """Assert that the node's accumulator is the sum of its visible updates, as computed with plain NumPy."""
@@ -164,7 +159,7 @@ def run_scenario(
             if cluster.running[number].done():
                 cluster.running[number].result()
 
-    genesis = replace(GENESIS, max_guest_workers=MAX_GUEST_WORKERS if is_public else 0)
+    genesis = replace(GENESIS, is_public=is_public)
     run_in_cluster(None, main, genesis=make_budget_genesis(10**6, genesis) if has_budget else genesis)
 
 
@@ -186,16 +181,17 @@ class Attacker:
         self._indices: dict[bytes, int] = {}
         self._manifests: dict[int, SignedManifest] = {}
 
-    def sign(self, key: int, seq: int = 1, loss_change: float = -1e-5, **fields: Any) -> Record:
-        """Sign an update with the attacker's key number `key`. By default, it is tiny and slightly helpful."""
+    def sign(self, key: int, seq: int = 1, signal: float = SIGNAL, **fields: Any) -> Record:
+        """Sign an update with the attacker's key number `key`. By default, it is helpful."""
         self._indices[peer_id(FIRST_KEY + key)] = key
-        return self._run.sign(FIRST_KEY + key, seq, loss_change, invite=self.invite, **fields)
+        return self._run.sign(FIRST_KEY + key, seq, signal, invite=self.invite, **fields)
 
     async def publish(self, records: Sequence[Record], nodes: Sequence[Node] | None = None) -> None:
         """Send updates to `nodes` (by default, to all) as a member does."""
         nodes = [*self._run.nodes.values()] if nodes is None else nodes
         if self._run.bucket is not None:
-            self._upload(records, "updates", "blobs")
+            for record in records:
+                self._upload(record, f"updates/{record.id.hex()}", f"blobs/{record.body.delta_hash.hex()}")
             for node in nodes:
                 await node.buckets[0].sync()
             return
@@ -203,29 +199,39 @@ class Attacker:
             message = make_push(node.ledger.replica, records)
             await self.send(0, node, replace(message, set_digest=bytes(32), accumulator_digest=bytes(32)))
 
-    async def submit(self, records: Sequence[Record]) -> list[Verdict | None]:
-        """Submit updates once as a guest does, and return the verdicts so far."""
-        if (bucket := self._run.bucket) is not None:
-            stored = [bucket.objects.get(f"verdicts/{record.id.hex()}") for record in records]
-            waiting = [record for record, data in zip(records, stored, strict=True) if not data]
-            self._upload(waiting, Folder.SUBMISSIONS, Folder.SUBMITTED_DELTAS)
-            replies = [decode_message(data) if data else None for data in stored]
-        else:
-            keys = (self._indices.get(record.body.signer, 0) for record in records)
-            pairs = zip(keys, records, strict=True)
-            replies = [await self.send(key, self._run.admin, Submission(record=record.wire)) for key, record in pairs]
-        return [reply if isinstance(reply, Verdict) and reply.state != "pending" else None for reply in replies]
+    async def submit(self, record: Record, sealer: Node | None = None) -> Receipt | None:
+        """Submit an update once as a guest does, by default to the founder. Return its receipt, if there is one yet.
 
-    async def wait_for_verdicts(self, records: Sequence[Record]) -> list[Verdict]:
-        """Submit updates until each has a verdict."""
-        verdicts: dict[Record, Verdict] = {}
+        If the attacker does not have the signer's key, it connects with its first one.
+        """
+        sealer = sealer or self._run.admin
+        signer = record.body.signer
+        bucket = self._run.bucket
+        if bucket is None:
+            reply = await self.send(self._indices.get(signer, 0), sealer, Submission(record=record.wire))
+            return reply if isinstance(reply, Receipt) else None
+        data = bucket.objects.get(f"receipts/{sealer.id.hex()}")
+        receipt = None if data is None else decode_receipts(data).by_guest.get(signer)
+        if receipt is not None and receipt.seq != record.body.seq:
+            receipt = None
+        if receipt is None or receipt.state != "judged":
+            folder = name_submission(sealer.id, signer)
+            self._upload(record, f"{folder}/{UPDATE}", f"{folder}/{DELTA}")
+        return receipt
+
+    async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
+        """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
+        outcomes: dict[Record, Rejection | None] = {}
         for _ in range(300):
-            if not (waiting := [record for record in records if record not in verdicts]):
-                return [verdicts[record] for record in records]
-            pairs = zip(waiting, await self.submit(waiting), strict=True)
-            verdicts |= {record: verdict for record, verdict in pairs if verdict is not None}
-            await self._run.cluster.clock.sleep(0.5)
-        raise AssertionError(f"{len(waiting)} submissions got no verdict")
+            first_open = {record.body.signer: record for record in reversed(records) if record not in outcomes}
+            if not first_open:
+                return [outcomes[record] for record in records]
+            receipts = await asyncio.gather(*(self.submit(record, sealer) for record in first_open.values()))
+            for record, receipt in zip(first_open.values(), receipts, strict=True):
+                if receipt is not None and receipt.state == "judged":
+                    outcomes[record] = {outcome.seq: outcome.rejection for outcome in receipt.outcomes}[receipt.seq]
+            await self._run.cluster.clock.sleep(1)
+        raise AssertionError(f"{len(records) - len(outcomes)} submissions were not judged")
 
     async def offer(self, key: int, forgery: Forgery, nodes: Sequence[Node]) -> None:
         """Offer a manifest and its blobs. As a peer, the key number `key` keeps offering it from now on."""
@@ -279,9 +285,8 @@ class Attacker:
     def _make_proof(self, key: int) -> Proof | None:
         return None if self.invite is None else make_proof(FIRST_KEY + key, self.invite, self._run.cluster.run_id)
 
-    def _upload(self, records: Sequence[Record], record_folder: str, delta_folder: str) -> None:
+    def _upload(self, record: Record, record_name: str, delta_name: str) -> None:
         assert self._run.bucket is not None
-        for record in records:
-            if (digest := record.body.delta_hash) not in self.withheld:
-                self._run.bucket.put(f"{delta_folder}/{digest.hex()}", self._run.deltas[digest])
-            self._run.bucket.put(f"{record_folder}/{record.id.hex()}", record.wire)
+        if record.body.delta_hash not in self.withheld:
+            self._run.bucket.put(delta_name, self._run.deltas[record.body.delta_hash])
+        self._run.bucket.put(record_name, record.wire)

@@ -1,105 +1,37 @@
-"""A sealer accepts a guest's update only if it is not harmful, directly and through a bucket."""
+"""A sealer takes only what a guest may submit, and hostile guests cost the others nothing. Directly and by bucket."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import replace
-from itertools import accumulate
-from pathlib import Path
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
-from blake3 import blake3
-from spikemesh.swarm.roles.guest_validator import MAX_QUEUED, TOLERANCE_NATS
 
-from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.rounds.submission import QUIET_WAIT_S
-from spikemesh.notices import Code
-from spikemesh.swarm.crdt import WEIGHT_ONE
-from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback
-from spikemesh.swarm.sync import repair
-from spikemesh.swarm.sync.bucket.backend import BucketConfig
+from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
+from spikemesh.swarm.pooling.limits import MAX_ESTABLISHED_UPDATES, MAX_NEW_KEYS
+from spikemesh.swarm.roles import pooler
+from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, name_submission
 from tests.support.sealing import get_visible
-from tests.support.sim.disk import MemoryBlobs
-from tests.support.sim.fixtures import peer_id
-from tests.swarm.hostile import runs
-from tests.swarm.hostile.runs import (
-    BACKENDS,
-    FIRST_KEY,
-    WEIGHT,
-    Attacker,
-    Backend,
-    Run,
-    compute_loss,
-    make_step,
-    run_scenario,
-)
-from tests.swarm.node.cluster import ROUND_TOKENS, NumpyTrainer, make_virtual_volunteer
+from tests.support.sim.fixtures import THETA0, describe_pool, peer_id
+from tests.support.sim.guests import SimulatedGuest
+from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
+from tests.swarm.node.cluster import ROUND_TOKENS
 
 GUEST = 20
-HELPFUL = make_step(-0.05, seed=999)
-ROUND_S = 2.0
+ROUND_S = 6.0
 
 pytestmark = pytest.mark.parametrize("backend", BACKENDS)
 
 
-class ScriptedTrainer(NumpyTrainer):
-    """A trainer whose updates are the given deltas, in order."""
-
-    def __init__(self, deltas: Sequence[bytes]) -> None:
-        super().__init__(seed=0, inner_steps=1)
-        self._deltas = iter(deltas)
-
-    def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        update = super().compute_update(num_workers, staleness)
-        return replace(update, delta=next(self._deltas), weight=WEIGHT)
-
-
-class Guest:
-    """A real volunteer on a node without an invite. By default, it trains one round for each of `deltas`."""
-
-    def __init__(self, run: Run, folder: Path, deltas: Sequence[bytes], num_rounds: int | None = None) -> None:
-        self._run = run
-        self.trainer = ScriptedTrainer(deltas)
-        run.deltas |= {blake3(delta).digest(): delta for delta in deltas}
-        self.worker = make_virtual_volunteer(
-            run.nodes[GUEST],
-            self.trainer,
-            folder,
-            num_rounds or len(deltas),
-            spend_round=lambda: run.cluster.clock.sleep(ROUND_S),
-        )
-
-    async def train(self, timeout_s: float = 120.0) -> None:
-        async with asyncio.timeout(timeout_s):
-            await self.worker.run()
-        await self._run.converge()
-
-    @contextlib.asynccontextmanager
-    async def training(self) -> AsyncIterator[None]:
-        """Train during the block, and wait for the last round at its end."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.train())
-            yield
-
-    def assert_refused(self, reason: str) -> None:
-        """Assert that the guest's status shows exactly one refusal, and that it includes `reason`."""
-        statistics = self.worker.statistics()
-        assert statistics.num_unpublished == 1
-        (notice,) = (notice for notice in statistics.notices if notice.code == Code.UPDATE_NOT_MERGED)
-        assert notice.fields["reason"].startswith("refused: ") and reason in notice.fields["reason"]
-
-
 def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, has_budget: bool = False) -> None:
-    """Run `scenario` with a sealer, a member that has trained one round, and a guest's node."""
+    """Run `scenario` with a sealer, and a member that has trained one round."""
 
     async def main(run: Run) -> None:
         await run.start(0)
         await run.start(1)
         await run.train()
-        await run.start(GUEST, invite=None)
         await scenario(run)
         await run.converge()
         for node in run.nodes.values():
@@ -108,142 +40,75 @@ def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, 
     run_scenario(main, backend, is_public=True, has_budget=has_budget)
 
 
-def measure_loss(run: Run) -> float:
-    ledger = run.nodes[1].ledger
-    return compute_loss(ledger.materialize(ledger.replica.accumulator)[:])
+async def start_guest(run: Run) -> SimulatedGuest:
+    return SimulatedGuest(await run.start(GUEST, invite=None), run.model)
 
 
-def test_helpful_updates_count_and_credit_the_guest(backend: Backend, tmp_path: Path) -> None:
+def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
-        loss_before = measure_loss(run)
-        guest = Guest(run, tmp_path, [make_step(-0.05, seed) for seed in (901, 902)])
-        await guest.train()
-        updates = run.list_guest_updates()
-        assert [(body.signer, body.worker, body.seq) for body in updates] == [
-            (run.admin.id, peer_id(GUEST), seq) for seq in (1, 2)
+        attacker = Attacker(run, None)
+        await run.decide(BanKey(peer_id(FIRST_KEY)))
+        cases: list[tuple[dict[str, Any], Rejection | None]] = [
+            ({}, Rejection.BANNED),
+            ({"delta": b"not a delta"}, Rejection.INVALID),
+            ({"delta": run.model.make_delta(THETA0, 900, fraction=0.26)}, Rejection.INVALID),
+            ({"num_tokens": ROUND_TOKENS + 1}, Rejection.INVALID),
+            (describe_pool([peer_id(GUEST)]), Rejection.INVALID),
+            ({"delta": next(iter(run.deltas.values()))}, Rejection.COPY),
+            ({"delta": run.model.make_delta(THETA0, 901, fraction=0.01)}, Rejection.EMPTY),
+            ({"signal": -1}, Rejection.LOW_REPUTATION),
+            ({"rollback_id": 7}, Rejection.ROLLED_BACK),
         ]
-        assert updates[0].guest == updates[1].guest
-        assert measure_loss(run) - loss_before == pytest.approx(sum(body.loss_change or 0.0 for body in updates))
-        assert measure_loss(run) < loss_before
-        assert guest.worker.statistics().num_unpublished == 0
-
-    run_public(scenario, backend)
-
-
-def test_sealer_sets_the_weight_and_the_clock(backend: Backend) -> None:
-    async def scenario(run: Run) -> None:
-        attacker = Attacker(run, None)
-        await attacker.wait_for_verdicts([attacker.sign(0, weight=WEIGHT_ONE, clock=1 << 40)])
-        (body,) = run.list_guest_updates()
-        assert (body.weight, body.clock) == (WEIGHT_ONE // 3, 1)
-        assert (body.loss_change or 0.0) < 0
-
-    run_public(scenario, backend)
-
-
-@pytest.mark.parametrize(
-    ("deltas", "reason"),
-    [
-        ([make_step(1e-4, seed=900), HELPFUL], "more than this node's earlier updates have gained"),
-        ([HELPFUL, make_step(1.5 * TOLERANCE_NATS, seed=900)], "may together raise it by at most 0.02"),
-        ([HELPFUL, HELPFUL], "already has this delta"),
-        ([b"not a delta", HELPFUL], "delta"),
-        ([bytes(100_000), HELPFUL], "but the limit is"),
-    ],
-    ids=["fresh key", "above the tolerance", "repeated", "malformed", "too large"],
-)
-def test_guest_sees_why_an_update_was_refused_and_goes_on(
-    backend: Backend, tmp_path: Path, deltas: list[bytes], reason: str
-) -> None:
-    async def scenario(run: Run) -> None:
-        await (guest := Guest(run, tmp_path, deltas)).train()
-        assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
-        guest.assert_refused(reason)
-
-    run_public(scenario, backend)
-
-
-@pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
-def test_update_with_a_loss_that_is_not_finite_is_refused(backend: Backend, tmp_path: Path, loss: float) -> None:
-    async def scenario(run: Run) -> None:
-        threshold = measure_loss(run) - 0.01
-        run.evaluate = lambda theta: loss if compute_loss(theta) < threshold else compute_loss(theta)
-        await (guest := Guest(run, tmp_path, [HELPFUL])).train()
-        assert not run.list_guest_updates()
-        guest.assert_refused("not finite")
-
-    run_public(scenario, backend)
-
-
-def test_guest_cannot_claim_more_than_a_round(backend: Backend) -> None:
-    async def scenario(run: Run) -> None:
-        attacker = Attacker(run, None)
-        updates = [attacker.sign(key, num_tokens=ROUND_TOKENS + key) for key in (0, 1)]
-        assert [verdict.state for verdict in await attacker.wait_for_verdicts(updates)] == ["accepted", "refused"]
+        # This one comes first, because many bad new keys would spoil the reputation that all new keys share.
+        assert await attacker.wait_for_outcomes([attacker.sign(50, num_tokens=ROUND_TOKENS)]) == [None]
+        records = [attacker.sign(key, **fields) for key, (fields, _) in enumerate(cases)]
+        assert await attacker.wait_for_outcomes(records) == [rejection for _, rejection in cases]
+        assert run.count_pooled() == 1
+        screened = {key: found.reason for key, found in run.admin.pooler.queue.log.screened.items()}
+        assert screened == {peer_id(FIRST_KEY + key): rejection for key, (_, rejection) in enumerate(cases[:-1])}
 
     run_public(scenario, backend, has_budget=True)
 
 
-def test_banned_guest_is_refused_and_told(backend: Backend, tmp_path: Path) -> None:
+def test_oversized_delta_is_rejected_without_a_download(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
-        for key in (peer_id(GUEST), peer_id(FIRST_KEY)):
-            await run.decide(BanKey(key))
         attacker = Attacker(run, None)
-        (verdict,) = await attacker.wait_for_verdicts([attacker.sign(0)])
-        assert (verdict.state, verdict.reason) == ("refused", "the admin has banned this node")
-        assert run.admin.context.validator.num_refused == {peer_id(FIRST_KEY): 1}
-        guest = Guest(run, tmp_path, [HELPFUL])
-        with pytest.raises(TimeoutError):
-            await guest.train(timeout_s=5)
-        assert guest.worker.statistics().pause_reason.fields == {"role": "banned"}
+        record = attacker.sign(0, delta=bytes(100_000))
+        attacker.withheld.add(record.body.delta_hash)
+        assert await attacker.wait_for_outcomes([record]) == [Rejection.INVALID]
 
     run_public(scenario, backend)
 
 
-def test_guests_share_one_loss_budget(backend: Backend) -> None:
-    """Several keys first earn large gains, and then spend them in steps that are each below the tolerance."""
-
+def test_guests_delta_stays_out_of_every_store(backend: Backend) -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
-        await attacker.wait_for_verdicts([attacker.sign(key, 1, loss_change=-0.1) for key in range(4)])
+        record = attacker.sign(0)
+        await attacker.submit(record)
+        await run.cluster.wait_until(lambda: bool(run.admin.pooler.queue.waiting), timeout_s=10)
+        assert not run.admin.ledger.store.blobs.has(record.body.delta_hash)
+        await attacker.wait_for_outcomes([record])
         await run.converge()
-        lowest = measure_loss(run)
-        harmful = [attacker.sign(key, seq, loss_change=0.3 * TOLERANCE_NATS) for key in range(4) for seq in (2, 3)]
-        await attacker.wait_for_verdicts(harmful)
+        assert not any(node.ledger.store.blobs.has(record.body.delta_hash) for node in run.nodes.values())
+
+    run_public(scenario, backend)
+
+
+def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_and_a_restart(backend: Backend) -> None:
+    async def scenario(run: Run) -> None:
+        attacker = Attacker(run, None)
+        await run.decide(AddSealer(peer_id(1)))
+        record = attacker.sign(0, seq=2)
+        assert await attacker.wait_for_outcomes([record]) == [None]
         await run.converge()
-        assert TOLERANCE_NATS / 2 < measure_loss(run) - lowest <= TOLERANCE_NATS
+        assert await attacker.wait_for_outcomes([record], run.nodes[1]) == [Rejection.COPY]
 
-    run_public(scenario, backend)
-
-
-def test_guest_cannot_spend_the_gains_of_other_guests(backend: Backend) -> None:
-    """An honest guest keeps lowering the loss, which frees the shared budget. The attacker has gained only once."""
-
-    async def scenario(run: Run) -> None:
-        attacker = Attacker(run, None)
-        await attacker.wait_for_verdicts([attacker.sign(0, 1, loss_change=-0.025)])
-        for seq in range(2, 7):
-            await attacker.wait_for_verdicts([attacker.sign(1, seq, loss_change=-0.1)])
-            await attacker.wait_for_verdicts([attacker.sign(0, seq, loss_change=0.01)])
-        own = [body.loss_change or 0.0 for body in run.list_guest_updates() if body.worker == peer_id(FIRST_KEY)]
-        assert len(own) > 1
-        assert max(accumulate(own)) <= 0
-
-    run_public(scenario, backend)
-
-
-def test_delta_counts_once_under_any_key_even_after_a_retraction_and_a_restart(backend: Backend) -> None:
-    async def scenario(run: Run) -> None:
-        attacker = Attacker(run, None)
-        members_delta = next(iter(run.deltas.values()))
-        copies = [attacker.sign(key, delta=HELPFUL) for key in range(3)]
-        await attacker.wait_for_verdicts([*copies, attacker.sign(3, delta=members_delta)])
-        assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
         await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
         await run.stop(0)
         await run.start(0)
-        await attacker.wait_for_verdicts([*copies, attacker.sign(4, delta=HELPFUL)])
-        assert not run.list_guest_updates()
+        await run.cluster.clock.sleep(5)  # The sealer replaces its receipts in the bucket.
+        assert await attacker.wait_for_outcomes([record, attacker.sign(0, seq=1)]) == [Rejection.COPY] * 2
+        assert not run.list_pools()
 
     run_public(scenario, backend)
 
@@ -253,8 +118,8 @@ def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> 
 
     async def scenario(run: Run) -> None:
         record = run.sign(1, seq=2)
-        (verdict,) = await Attacker(run, None).wait_for_verdicts([record])
-        assert verdict.state == "refused"
+        await Attacker(run, None).submit(record)
+        await run.cluster.clock.sleep(10)
         assert await run.nodes[1].publish(record, run.deltas[record.body.delta_hash])
         await run.converge()
         assert get_visible(run.admin.ledger.records).keys() == run.honest_ids | {record.id}
@@ -262,101 +127,120 @@ def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> 
     run_public(scenario, backend)
 
 
-def test_withheld_deltas_do_not_block_a_new_guest(backend: Backend, tmp_path: Path) -> None:
+def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothing(backend: Backend) -> None:
+    async def scenario(run: Run) -> None:
+        guest = await start_guest(run)
+        attacker = Attacker(run, None)
+        record = run.sign(GUEST, invite=None)
+        attacker.withheld.add(record.body.delta_hash)
+        await attacker.submit(record)
+        await run.cluster.clock.sleep(3)
+        await guest.node.submitter.add(record, run.deltas[record.body.delta_hash])
+        await run.cluster.wait_until(lambda: guest.num_used == 1, timeout_s=9)  # A download times out after 10 s.
+        assert not run.admin.pooler.queue.log.screened
+
+    run_public(scenario, backend)
+
+
+@pytest.mark.long
+def test_withheld_deltas_do_not_lock_a_new_guest_out(backend: Backend) -> None:
+    """The attacker has a key for each place, and submits again whenever a download has failed."""
+
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
-        records = [attacker.sign(key) for key in range(8)]
+        records = [attacker.sign(key) for key in range(MAX_NEW_KEYS)]
         attacker.withheld |= {record.body.delta_hash for record in records}
-        await attacker.submit(records)
-        await Guest(run, tmp_path, [HELPFUL]).train()
-        assert [body.worker for body in run.list_guest_updates()] == [peer_id(GUEST)]
+        guest = await start_guest(run)
+        for second in range(60):
+            await asyncio.gather(*map(attacker.submit, records))
+            if second == 2:
+                await guest.submit()
+            assert len(run.admin.pooler.queue.downloading) <= MAX_NEW_KEYS
+            await run.cluster.clock.sleep(1)
+            if guest.num_used:
+                break
+        assert run.count_pooled() == guest.num_used == 1
 
     run_public(scenario, backend)
 
 
-def test_flood_is_bounded_and_does_not_delay_a_guest_that_has_helped(backend: Backend, tmp_path: Path) -> None:
-    """After the guest's first update, fresh keys keep the queue full with submissions whose deltas are withheld."""
+def test_batch_takes_a_bounded_number_of_updates_from_each_key(
+    backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pooler, "compute_interval_s", lambda *_: 10_000.0)
+
+    async def scenario(run: Run) -> None:
+        guest = await start_guest(run)
+        await guest.train(ROUND_S, 3)
+        while not run.admin.context.is_established(guest.node.id):
+            assert run.admin.pooler.queue.num_updates == 1
+            assert await run.admin.pooler.close_batch()
+            await guest.submit()
+            await run.cluster.clock.sleep(pooler.MAX_RETRY_S + ROUND_S)
+        await guest.train(ROUND_S, MAX_ESTABLISHED_UPDATES + 3)
+        assert run.admin.pooler.queue.num_updates == MAX_ESTABLISHED_UPDATES
+
+    run_public(scenario, backend)
+
+
+def test_junk_in_a_bucket_does_not_hide_an_established_guest(backend: Backend) -> None:
+    async def scenario(run: Run) -> None:
+        guest = await start_guest(run)
+        await guest.train(ROUND_S, 4)
+        assert run.admin.context.is_established(guest.node.id)
+        if run.bucket is not None:
+            for number in range(3000):  # These names sort before any real key.
+                folder = name_submission(run.admin.id, number.to_bytes(32))
+                run.bucket.put(f"{folder}/{UPDATE if number % 2 else DELTA}", b"junk")
+        await guest.train(ROUND_S, 2)
+        await run.cluster.wait_until(lambda: guest.num_used == 6, timeout_s=2 * ROUND_S)
+
+    run_public(scenario, backend)
+
+
+@pytest.mark.parametrize("action", ["ban", "rollback", "retraction"])
+@pytest.mark.parametrize("is_closing", [False, True], ids=["queued", "closing"])
+def test_moderation_drops_waiting_work(backend: Backend, action: str, is_closing: bool) -> None:
+    """The decision arrives while the update waits in the queue, or while its pool is being computed."""
 
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
-        validator = run.admin.context.validator
-        assert validator is not None
-        records = [attacker.sign(key) for key in range(MAX_QUEUED + 8)]
-        attacker.withheld |= {record.body.delta_hash for record in records}
-        guest = Guest(run, tmp_path, [make_step(-0.05, seed) for seed in (901, 902, 903)])
-        async with guest.training():
-            await run.cluster.wait_until(lambda: bool(run.list_guest_updates()), timeout_s=20)
-            for _ in range(8):
-                await attacker.submit(records)
-                assert validator.num_queued <= MAX_QUEUED
-                await run.cluster.clock.sleep(ROUND_S)
-            assert len(run.list_guest_updates()) == 3
+        sealer = run.admin
+        await attacker.wait_for_outcomes([attacker.sign(1)])
+        aggregator = sealer.pooler._screening.aggregator
+        assert aggregator.remainder is not None
+        first_id = next(iter(sealer.ledger.records)).id
+        decision = {
+            "ban": BanKey(peer_id(FIRST_KEY)),
+            "rollback": Rollback(first_id),
+            "retraction": Retract((first_id,)),
+        }
+        offload = sealer.context.offload
 
-    run_public(scenario, backend)
+        async def decide_while_closing(work: Callable[..., Any], *args: Any) -> Any:
+            result = await offload(work, *args)
+            if work == sealer.pooler._screening.close:
+                await sealer.admin.apply(decision[action])
+            return result
 
+        if is_closing:
+            sealer.context.offload = decide_while_closing
+        record = attacker.sign(0)
+        await attacker.submit(record)
+        if not is_closing:
+            await run.cluster.wait_until(lambda: bool(sealer.pooler.queue.waiting), timeout_s=10)
+            await sealer.admin.apply(decision[action])
+            await run.cluster.clock.sleep(0.01)
+            assert aggregator.remainder is None
 
-def test_guest_waits_for_an_absent_sealer_while_members_train(backend: Backend, tmp_path: Path) -> None:
-    async def scenario(run: Run) -> None:
-        await run.stop(0)
-        async with (guest := Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)])).training():
-            await run.cluster.clock.sleep(QUIET_WAIT_S + 10)
-            await run.train()
-            assert guest.worker.statistics().pause_reason.code == Code.PAUSED_FOR_VERDICT
-            assert get_visible(run.nodes[1].ledger.records).keys() == run.honest_ids
-            await run.start(0)
-        assert len(run.list_guest_updates()) == 2
-
-    run_public(scenario, backend)
-
-
-def test_rollback_discards_the_update_that_a_guest_is_waiting_for(backend: Backend, tmp_path: Path) -> None:
-    """The admin rolls back while its node is cut off, so the submission arrives afterward."""
-
-    async def scenario(run: Run) -> None:
-        await run.stop(0)
-        guest = Guest(run, tmp_path, [HELPFUL, make_step(-0.05, seed=901)], num_rounds=1)
-        async with guest.training():
-            await run.cluster.clock.sleep(2 * ROUND_S)
-            offline = await run.cluster.start(0)
-            assert offline.admin is not None
-            await offline.admin.apply(Rollback(next(iter(offline.ledger.records)).id))
-            await run.cluster.stop(0)
-            await run.start(0)
-        assert guest.trainer.num_resets == 1
-        assert [body.rollback_id != 0 for body in run.list_guest_updates()] == [True]
-        assert run.admin.ledger.records.find_by_delta(blake3(HELPFUL).digest()) is None
-        attacker = Attacker(run, None)
-        (verdict,) = await attacker.wait_for_verdicts([attacker.sign(0, rollback_id=0)])
-        assert (verdict.state, verdict.reason) == ("refused", "the run was rolled back after this round began")
-
-    run_public(scenario, backend)
-
-
-def test_guest_that_trains_alone_is_not_slowed_by_idle_polling(
-    backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody else publishes, so the submissions must keep the sealer from polling its bucket ever more rarely."""
-    monkeypatch.setattr(runs, "BUCKET", BucketConfig(period_s=1.0, max_period_s=64.0))
-
-    async def scenario(run: Run) -> None:
-        await Guest(run, tmp_path, [make_step(-0.01, seed) for seed in range(900, 910)]).train(
-            timeout_s=10 * 4 * ROUND_S
-        )
-
-    run_public(scenario, backend)
-
-
-@pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
-def test_guest_whose_delta_is_lost_continues_with_the_next_round(
-    backend: Backend, damage: Callable[[MemoryBlobs, bytes], None], tmp_path: Path
-) -> None:
-    async def scenario(run: Run) -> None:
-        await run.cluster.clock.sleep(2 * repair.PERIOD_S)  # The first scrub is over, and the next is a day away.
-        ledger = run.nodes[GUEST].ledger
-        lost = run.sign(GUEST, invite=None)
-        ledger.set_submission(lost, run.deltas[lost.body.delta_hash])
-        damage(ledger.store.blobs, lost.body.delta_hash)
-        await asyncio.wait_for(Guest(run, tmp_path, [HELPFUL]).train(), 10 * QUIET_WAIT_S)
-        assert [body.delta_hash for body in run.list_guest_updates()] == [blake3(HELPFUL).digest()]
+        # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
+        expected = {
+            "ban": Rejection.BANNED,
+            "rollback": Rejection.ROLLED_BACK,
+            "retraction": Rejection.WITHHELD if is_closing else None,
+        }[action]
+        assert await attacker.wait_for_outcomes([record]) == [expected]
+        assert run.count_pooled(record.body.signer) == (expected is None)
+        assert (aggregator.remainder is None) == (expected is not None)
 
     run_public(scenario, backend)

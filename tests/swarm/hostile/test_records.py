@@ -15,7 +15,6 @@ from spikemesh.errors import InvalidData, PeerRefused
 from spikemesh.run.bootstrap import load_or_fetch_initial_weights
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, encode_message, sign_record
-from spikemesh.swarm.crdt import Guest
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
@@ -23,7 +22,7 @@ from spikemesh.swarm.sync.peers import THROTTLE_S
 from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.utils.coordinates import get_initial_shapes
 from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update, peer_id
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_pool_update, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
     INITIAL_WEIGHTS,
@@ -82,14 +81,14 @@ def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
 
 
 def test_records_with_borrowed_authority_do_not_count() -> None:
-    """A member poses as the validator of a guest, an outsider copies a member's proof, and another run is replayed."""
+    """A member signs a pool, an outsider copies a member's proof, and another run is replayed."""
 
     async def scenario(cluster: Cluster) -> None:
         node = await cluster.start(1)
         (valid, delta) = make_update(2, 1)
         stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
         records = [
-            make_update(2, 1, guest=Guest(peer_id(ATTACKER), 0))[0],
+            make_pool_update(2, 1, [peer_id(ATTACKER)], delta=delta)[0],
             sign_record(stolen, make_identity(ATTACKER).private_key),
             make_update(2, 1, run_id=bytes(32))[0],
         ]

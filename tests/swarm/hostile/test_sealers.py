@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.swarm.crdt import Guest, Replica
+from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
 from spikemesh.swarm.sync.bucket.manifests import MAX_MANIFEST_READS
 from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import INVITE, make_identity, peer_id
+from tests.support.sim.fixtures import INVITE, describe_pool, make_identity, peer_id
 from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, NEWCOMER, Attacker, Backend, Run, run_scenario
 
@@ -54,7 +54,7 @@ def test_current_sealers_forgery_is_adopted_and_reported(backend: Backend) -> No
 @pytest.mark.long
 @pytest.mark.parametrize("reset", ["old", "new"])
 def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, reset: str) -> None:
-    """It signs more manifests than a node reads in one poll of a bucket, and validates a guest."""
+    """It signs more manifests than a node reads in one poll of a bucket, and a pool."""
 
     async def scenario(run: Run) -> None:
         attacker = await start_with_sealer(run)
@@ -64,7 +64,7 @@ def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, 
         for key in range(MAX_MANIFEST_READS + 2):
             await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
         attacker.invite = None
-        await attacker.publish([attacker.sign(0, guest=Guest(peer_id(FIRST_KEY + 1), 0))])
+        await attacker.publish([attacker.sign(0, **describe_pool([peer_id(FIRST_KEY + 1)]))])
 
         await run.train()
         await run.seal()

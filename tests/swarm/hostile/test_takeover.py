@@ -14,6 +14,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.diloco.rounds.participation import MIN_COUNTED_NEW_GUESTS
 from spikemesh.swarm.codec.records import MAX_ROUNDS, MAX_TOKENS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import Record, SignedManifest
@@ -26,7 +27,6 @@ from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import (
     BACKENDS,
     FIRST_KEY,
-    MAX_GUEST_WORKERS,
     NEWCOMER,
     Attacker,
     Backend,
@@ -63,10 +63,11 @@ class Attack:
     async def send(self, records: Sequence[Record], nodes: Sequence[Node] | None = None) -> None:
         """Publish updates as if the attacker were a member, and also submit them as a guest."""
         await self.attacker.publish(records, nodes)
-        await self.attacker.submit(records[:2])
+        for record in records[:2]:
+            await self.attacker.submit(record)
         if self.role == "guest":
             delivered = [record for record in records if record.body.delta_hash not in self.attacker.withheld]
-            await self.attacker.wait_for_verdicts(delivered)
+            await self.attacker.wait_for_outcomes(delivered)
         await self.run.cluster.clock.sleep(1)
 
     async def offer_forged_snapshots(self, nodes: Sequence[Node]) -> None:
@@ -87,15 +88,17 @@ class Attack:
         await self.run.cluster.clock.sleep(10)
 
     async def assert_unharmed(self) -> None:
-        """Assert that training goes on, and that only members' updates and validated updates count."""
+        """Assert that training goes on, and that only members' updates and the founder's helpful pools count."""
         await self.run.train()
         for node in self.run.nodes.values():
             self.run.assert_exact_sum(node)
             visible = get_visible(node.ledger.records)
             assert visible.keys() >= self.run.honest_ids
             for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
-                is_validated = body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
-                assert self.role == "member" or (self.role == "guest" and is_validated)
+                is_screened = (
+                    body.pool is not None and body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
+                )
+                assert self.role == "member" or (self.role == "guest" and is_screened)
 
 
 def copy_signature(genuine: SignedManifest, forgery: Forgery) -> Forgery:
@@ -166,7 +169,7 @@ def test_a3_different_updates_for_two_halves_do_not_split_the_run(backend: Backe
         await run.cluster.clock.sleep(0.01)
         assert len({get_digests(node) for node in nodes}) == (2 if role == "member" else 1)
         if role == "guest":
-            await attacker.wait_for_verdicts(records)
+            await attacker.wait_for_outcomes(records)
         network.link = link
         await attack.assert_unharmed()
         assert [record.id in run.admin.ledger.records for record in records] == 2 * [role == "member"]
@@ -185,9 +188,9 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
         await attack.send([first := attacker.sign(1)])
         await run.seal()
         num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
-        await attack.send([attacker.sign(key % 40, 2, loss_change=0.001) for key in range(num_junk)])
+        await attack.send([attacker.sign(key % 40, 2, signal=-1) for key in range(num_junk)])
         await attack.assert_unharmed()
-        assert len(run.list_guest_updates()) == (role == "guest")
+        assert run.count_pooled() == (role == "guest")
         await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
         for node in run.nodes.values():
             assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
@@ -196,7 +199,7 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a5_many_keys_dilute_no_more_than_the_virtual_workers(backend: Backend, role: str, tmp_path: Path) -> None:
+def test_a5_many_keys_dilute_no_more_than_a_few_workers(backend: Backend, role: str, tmp_path: Path) -> None:
     """Each of 200 keys sends a helpful update. Three other members train meanwhile."""
 
     async def scenario(attack: Attack) -> None:
@@ -205,8 +208,8 @@ def test_a5_many_keys_dilute_no_more_than_the_virtual_workers(backend: Backend, 
         rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
         await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
         await attack.assert_unharmed()
-        assert len(run.list_guest_updates()) == (200 if role == "guest" else 0)
-        assert rounds.measure_participation() == (4 + MAX_GUEST_WORKERS * (role == "guest"), 0.0)
+        assert run.count_pooled() == (200 if role == "guest" else 0)
+        assert rounds.measure_participation() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
 
     run_attack(scenario, backend, role)
 
@@ -216,7 +219,7 @@ def test_a6_poisoned_delta_changes_nothing(backend: Backend, role: str) -> None:
     async def scenario(attack: Attack) -> None:
         await attack.start()
         before = get_digests(attack.run.admin)
-        await attack.send([attack.attacker.sign(key, 2, loss_change=0.1) for key in range(2)])
+        await attack.send([attack.attacker.sign(key, 2, signal=-1) for key in range(2)])
         assert {get_digests(node) for node in attack.run.nodes.values()} == {before}
         await attack.assert_unharmed()
 

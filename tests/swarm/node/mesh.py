@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from spikemesh.diloco.rounds.worker import Worker
-from spikemesh.errors import InvalidData
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import GetBlob, Refusal, decode_message, encode_message
@@ -24,8 +23,9 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.bucket import Bucket
+from spikemesh.utils.files.scratch import Blob
 from tests.support.deltas import decode_delta, to_fixed_point
-from tests.support.sim import run_in_virtual_time
+from tests.support.sim import disk, run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
 
@@ -42,35 +42,18 @@ def add_bucket(node: Node, objects: Bucket | MemoryBucket, seed: int) -> None:
     node.add_bucket(BucketBackend(client=client, context=node.context, rng=rng, config=BUCKET_CONFIG))
 
 
-class MemoryBucket:
+class MemoryBucket(disk.MemoryBucket):
     """A `Bucket` in memory. It serves a blob only if `serves` returns True for its hash."""
 
-    url = "in memory"
-
     def __init__(self, serves: Callable[[bytes], bool]) -> None:
-        self.objects = dict[str, bytes]()
+        super().__init__()
         self._serves = serves
 
-    def list_page(self, folder: str, *, after: str = "", limit: int = 1000) -> list[tuple[str, int]]:
-        paths = ((path.rpartition("/"), len(data)) for path, data in self.objects.items())
-        return sorted((name, size) for (parent, _, name), size in paths if parent == folder and name > after)[:limit]
-
     def get(self, name: str, *, max_bytes: int) -> bytes | None:
-        data = self.objects.get(name)
-        if data is None or (name.startswith("blobs/") and not self._serves(bytes.fromhex(name.removeprefix("blobs/")))):
+        is_blob = name in self.objects and name.startswith("blobs/")
+        if is_blob and not self._serves(bytes.fromhex(name.removeprefix("blobs/"))):
             return None
-        if len(data) > max_bytes:
-            raise InvalidData(f"{name} is too large")
-        return data
-
-    def read_range(self, name: str, offset: int, length: int) -> bytes:
-        return self.objects.get(name, b"")[offset : offset + length]
-
-    def put(self, name: str, data: bytes | memoryview) -> None:
-        self.objects[name] = bytes(data)
-
-    def delete(self, name: str) -> None:
-        self.objects.pop(name, None)
+        return super().get(name, max_bytes=max_bytes)
 
 
 class Mesh(Cluster):
@@ -93,7 +76,7 @@ class Mesh(Cluster):
         self.is_withheld: Callable[[bytes], bool] = lambda digest: False
         self._events = defaultdict[int, list[Notice]](list)
         self._last_seqs = Counter[int]()
-        self._deltas: dict[bytes, bytes] = {}
+        self._deltas: dict[bytes, Blob] = {}
 
     async def join(self, number: int, *, is_connected: bool = True, **options: Any) -> Node:
         """Start or restart a node, and wait until it has tried to catch up. `options` are those of `start`."""
@@ -127,7 +110,7 @@ class Mesh(Cluster):
     async def stop(self, number: int) -> None:
         del self.nodes[number]
         running = self.running[number]
-        error = running.exception() if running.done() else None
+        error = running.exception() if running.done() and not running.cancelled() else None
         await super().stop(number)
         if error is not None:
             raise error
@@ -230,7 +213,7 @@ class Mesh(Cluster):
 
     def _observe(self, node: Node) -> None:
         serve = node.handler
-        publish = node.publish
+        insert = node.ledger.insert
 
         async def serve_unless_withheld(peer_id: bytes, request: bytes) -> bytes:
             message = decode_message(request)
@@ -239,12 +222,12 @@ class Mesh(Cluster):
                 return encode_message(Refusal(reason="missing", text="withheld"))
             return await serve(peer_id, request)
 
-        async def remember_and_publish(record: Record, delta: bytes) -> bool:
-            self._deltas[record.body.delta_hash] = delta
-            return await publish(record, delta)
+        def remember_and_insert(records: Sequence[Record], deltas: Mapping[bytes, Blob]) -> list[Record]:
+            self._deltas |= deltas
+            return insert(records, deltas)
 
         node.handler = serve_unless_withheld  # type: ignore[assignment]
-        node.publish = remember_and_publish  # type: ignore[method-assign]
+        node.ledger.insert = remember_and_insert  # type: ignore[method-assign]
 
 
 def run_in_mesh(

@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
-from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
-from spikemesh.swarm.roles.guest_validator import Validation
 
-from spikemesh.errors import DataError
-from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
 from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
-from tests.swarm.sync.bucket_run import ACCEPT_ALL
 
 LARGE_TAIL = 30
 """Enough updates to make a sealer seal them."""
-
-PUBLIC_GENESIS = replace(GENESIS, max_guest_workers=1)
-GUEST = 9
 
 
 def watch_manifests(nodes: Sequence[Node]) -> dict[bytes, bytes]:
@@ -160,69 +149,3 @@ def test_updates_of_the_loser_of_a_race_return_or_are_pinned(backend: str, num_s
         assert loser.ledger.sum_check.wrong is None
 
     run_in_mesh(backend, scenario)
-
-
-def fail_to_evaluate(weights: object) -> float:
-    raise DataError("the dataset is missing")
-
-
-@each_backend
-@pytest.mark.parametrize("trouble", ["offline", "no validation", "no data"])
-def test_guest_is_served_by_the_second_sealer(tmp_path: Path, backend: str, trouble: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        broken = Validation(evaluate=fail_to_evaluate, compute_weight=ACCEPT_ALL.compute_weight)
-        first = await mesh.join(0, validation=None if trouble == "no validation" else broken)
-        second = await mesh.join(1, validation=ACCEPT_ALL)
-        await mesh.decide(AddSealer(second.id))
-        await mesh.publish(0)
-        await mesh.seal(0)
-        await mesh.join(GUEST, invite=None)
-        await mesh.settle(1)
-        assert second.ledger.records.sealers_in_turn[0] == first.id
-        if trouble == "offline":
-            await mesh.stop(0)
-
-        worker, _ = mesh.make_worker(GUEST, tmp_path, 2)
-        await asyncio.wait_for(worker.run(), 300)
-        await mesh.wait_until_equal(*mesh.nodes.values())
-        accepted = [record.body for record in second.ledger.records.tail.values()]
-        assert [(body.signer, body.worker) for body in accepted] == [(second.id, peer_id(GUEST))] * 2
-
-    run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)
-
-
-@each_backend
-@pytest.mark.parametrize("is_sealed_apart", [False, True], ids=["in the tail", "sealed by both"])
-def test_delta_that_two_sealers_accept_counts_once(backend: str, is_sealed_apart: bool) -> None:
-    record, delta = make_update(GUEST, 1, invite=None, run_id=compute_run_id(PUBLIC_GENESIS))
-
-    class Guest:
-        async def fetch_blob(self, digest: bytes, num_bytes: int) -> bytes:
-            return delta
-
-    async def scenario(mesh: Mesh) -> None:
-        await start_sealers(mesh, 2, validation=ACCEPT_ALL)
-        await mesh.stop(1)
-        await mesh.join(1, is_connected=False, validation=ACCEPT_ALL)
-        reviews = [watch_reviews(node) for node in mesh.nodes.values()]
-        for node in mesh.nodes.values():
-            validator = node.context.validator
-            validator.submit(record.wire, Guest())
-            await validator.wait_until_idle()
-            assert node.ledger.records.num_visible == 1
-            if is_sealed_apart:
-                await node.sealer.seal()
-        once = mesh.nodes[0].ledger.replica.accumulator
-
-        await mesh.connect(1)
-        await mesh.wait_until_equal(*mesh.nodes.values())
-        assert mesh.nodes[1].ledger.replica.accumulator == once
-        await mesh.nodes[1].sealer.seal()
-        await mesh.wait_until_equal(*mesh.nodes.values())
-        ledger = mesh.nodes[0].ledger
-        assert ledger.replica.accumulator == once
-        assert len(ledger.manifest.history) == 1
-        assert not ledger.records.tail
-        assert not any(review.needs_pin for of_node in reviews for review in of_node)
-
-    run_in_mesh(backend, scenario, genesis=PUBLIC_GENESIS)

@@ -9,18 +9,18 @@ from typing import Any
 
 from blake3 import blake3
 from msgspec.structs import replace
-from spikemesh.swarm.roles.guest_validator import Validation
 
 from spikemesh.errors import TransportError
 from spikemesh.swarm.clock import run_inline
-from spikemesh.swarm.codec import Verdict
-from spikemesh.swarm.crdt import Manifest, Record
+from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, name_submission
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket
-from tests.support.sim.fixtures import GENESIS, make_update, peer_id
+from tests.support.sim.fixtures import GENESIS, peer_id
+from tests.support.sim.guests import QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 from tests.swarm.sync.test_bucket import FaultyBucket
@@ -31,8 +31,8 @@ NEWCOMER = 2
 GUEST = 3
 
 WEIGHTS = random.Random(0).randbytes(2000)
-PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), max_guest_workers=1)
-ACCEPT_ALL = Validation(evaluate=lambda weights: 1.0, compute_weight=lambda num_workers: 1024)
+PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), is_public=True)
+MODEL = QuadraticModel()
 
 
 def flip(path: Path) -> None:
@@ -72,12 +72,13 @@ class BucketRun:
         self.bucket = FaultyBucket(Bucket(str(folder)), random.Random(0))
         mesh.bucket = self.bucket  # type: ignore[assignment]
         self.kinds: dict[str, list[str]] = {"genesis": ["genesis"]}
+        self.kinds["receipts"] = [f"receipts/{peer_id(ADMIN).hex()}"]
         self.kinds["initial weights"] = [name_blob(PUBLIC_GENESIS.init_hash)]
         self.digests = (b"", b"")
 
     async def start(self, number: int, **options: Any) -> Node:
         """Start a node that has the initial weights."""
-        node = await self.mesh.join(number, is_connected=False, validation=ACCEPT_ALL, **options)
+        node = await self.mesh.join(number, is_connected=False, pooling=MODEL.pooling, **options)
         node.ledger.store.blobs.put_verified(PUBLIC_GENESIS.init_hash, WEIGHTS)
         await self.mesh.clock.sleep(0.0)  # Otherwise, both `Node.run` and `connect` would start the bucket's tasks.
         await self.mesh.connect(number)
@@ -126,26 +127,18 @@ class BucketRun:
         await admin.buckets[0].sync()
         return admin.ledger.manifest
 
-    async def submit(self) -> Record:
+    async def submit(self) -> SimulatedGuest:
         """Start `GUEST`, and let it upload an update."""
-        guest = await self.start(GUEST, invite=None)
-        record, delta = make_update(GUEST, 1, invite=None, run_id=self.mesh.run_id)
-        guest.ledger.set_submission(record, delta)
-        await guest.buckets[0].submit(record)
-        self.kinds |= {
-            "submission": [f"submissions/updates/{record.id.hex()}"],
-            "submitted delta": [f"submissions/deltas/{record.body.delta_hash.hex()}"],
-            "verdict": [f"verdicts/{record.id.hex()}"],
-        }
-        return record
+        guest = SimulatedGuest(await self.start(GUEST, invite=None), MODEL)
+        await guest.submit()
+        await self.mesh.clock.sleep(0.01)
+        folder = name_submission(peer_id(ADMIN), guest.node.id)
+        self.kinds |= {"submission": [f"{folder}/{UPDATE}"], "submitted delta": [f"{folder}/{DELTA}"]}
+        return guest
 
-    async def wait_for_verdict(self, record: Record, max_checks: int = 200) -> Verdict | None:
-        for _ in range(max_checks):
-            await self.mesh.clock.sleep(1.0)
-            verdict = await self.mesh.nodes[GUEST].buckets[0].submit(record)
-            if verdict is not None and verdict.state != "pending":
-                return verdict
-        return None
+    async def wait_until_pooled(self, guest: SimulatedGuest) -> None:
+        """Wait until the guest has seen its update in a pool, and has deleted its own copy."""
+        await self.mesh.wait_until(lambda: guest.num_used == 1 and not guest.node.ledger.outbox.unsent, timeout_s=120)
 
     async def poll(self, num_polls: int, until: Callable[[], bool] = lambda: False) -> bool:
         """Let each node poll once per second. Stop early and return True once `until` holds."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.notices import Code
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder
 from tests.swarm.sync.bucket_run import (
     ADMIN,
@@ -37,10 +38,10 @@ NEEDED = (
     "tail delta",
 )
 SUPERSEDED = ("older manifest", "covered delta")
-OF_GUESTS = ("submission", "submitted delta", "verdict")
+OF_GUESTS = ("submission", "submitted delta", "receipts")
 REQUEST = "request"
 
-UNREFERENCED = ("decision", "manifest", "snapshot", "record", "submission", "verdict")
+UNREFERENCED = ("decision", "manifest", "snapshot", "record", "submission", "receipts")
 """No other object refers to these. Without one, the bucket looks as it did before that object was uploaded."""
 
 each_damage = pytest.mark.parametrize("damage", [flip, truncate, delete])
@@ -50,7 +51,7 @@ def test_matrix_has_every_kind_of_object(tmp_path: Path) -> None:
     async def scenario(run: BucketRun) -> None:
         await run.train()
         await run.start(ADMIN)
-        assert await run.wait_for_verdict(await run.submit())
+        await run.wait_until_pooled(await run.submit())
         delete(tmp_path / run.kinds["initial weights"][0])
         await run.try_to_join()
 
@@ -61,7 +62,7 @@ def test_matrix_has_every_kind_of_object(tmp_path: Path) -> None:
         run.kinds[REQUEST] = [name for name in written if name.startswith("wanted/")]
         assert run.kinds.keys() == {*NEEDED, *SUPERSEDED, *OF_GUESTS, REQUEST}
         assert written <= {name for names in run.kinds.values() for name in names}, "add the new kind to the matrix"
-        folders = {name.rpartition("/")[0] or name for name in written}
+        folders = {name.partition("/")[0] for name in written}
         assert folders == {GENESIS, *Folder}, "make this run write to the new folder"
 
     run_in_bucket(tmp_path, scenario)
@@ -145,37 +146,26 @@ def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: 
 
 @each_damage
 @pytest.mark.parametrize("kind", OF_GUESTS)
-def test_guest_gets_its_verdict(tmp_path: Path, kind: str, damage: Damage) -> None:
-    """At first, only the node that reads the object is online."""
+def test_guests_update_is_pooled_in_spite_of_damage(tmp_path: Path, kind: str, damage: Damage) -> None:
+    """The sealer is offline while the guest uploads its update."""
 
     async def scenario(run: BucketRun) -> None:
         await run.start(ADMIN)
+        await run.poll(2)
         await run.mesh.stop(ADMIN)
-        record = await run.submit()
+        guest = await run.submit()
         path = tmp_path / run.kinds[kind][0]
-        if kind == "verdict":
-            await run.start(ADMIN)
-            assert await run.poll(10, until=path.exists)
-            await run.mesh.leave(ADMIN)
         damage(path)
-        before = run.read_objects()
+        await run.mesh.clock.sleep(2.0)
+        await run.start(ADMIN)
+        await run.wait_until_pooled(guest)
 
-        if kind == "verdict":
-            assert await run.wait_for_verdict(record, max_checks=2) is None
-        else:
-            await run.start(ADMIN)
-            await run.poll(3)
-        events = run.mesh.find_events(GUEST if kind == "verdict" else ADMIN)
-        if damage is not delete or kind not in UNREFERENCED:
-            assert any(str(path) in str(event) for event in events)
-        # An unusable submission is deleted, or junk would crowd out the guests.
-        assert before.keys() - run.read_objects().keys() <= set(run.kinds["submission"])
-
-        if kind == "verdict":
-            await run.start(ADMIN)
-        verdict = await run.wait_for_verdict(record)
-        assert verdict is not None and verdict.state == "accepted"
-        assert run.mesh.nodes[GUEST].ledger.records.num_visible == 1
+        events = run.mesh.find_events(GUEST if kind == "receipts" else ADMIN)
+        if damage is not delete and kind != "receipts":  # A flipped bit in a receipt may leave it readable.
+            assert any(str(path.parent) in str(event) for event in events)
+        assert not any(event.level != "debug" and event.code == Code.BUCKET_FAILED for event in events)
+        await run.poll(3)
+        assert not list(tmp_path.glob("submissions/*/*"))
 
     run_in_bucket(tmp_path, scenario)
 

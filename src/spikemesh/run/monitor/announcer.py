@@ -141,9 +141,7 @@ class Announcer:
             yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
         elif self._role not in (None, "sealer") and stats.role == "sealer":
             needs_text = stats.pooling is not None and self._uses_eval_data
-            hint = (
-                "If its dataset differs from the run's, give it text on which to screen guests' updates (--eval-data)."
-            )
+            hint = "If its dataset differs from the run's, give it text to screen guests' updates on (--eval-data)."
             yield Notice.warning(
                 Code.SEALER_ROLE_GAINED,
                 "the admin has named this node as a sealer. Keep it running, because the run relies on its sealers",

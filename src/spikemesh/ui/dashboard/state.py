@@ -45,7 +45,7 @@ MAX_MESSAGE_CHARS = 400
 LOG_TAIL_BYTES = 128 << 10
 
 HIDDEN_EVENTS = frozenset({Code.PROGRESS_UPDATE})
-"""The exceptions to the rule that the page shows all events except those of level debug."""
+"""The page shows all events except these, and those of level debug."""
 
 WORKING = frozenset({Code.FOLLOWING, Code.TRAINING, Code.TRAINING_FINISHED})
 """With these notices, the page shows the node's health in green."""

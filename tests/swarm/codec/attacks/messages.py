@@ -95,8 +95,12 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         yield "welcome", {"proof": proof, "peers": []}
     yield "submission", {"record": b""}
     yield "submission", {"record": bytes(MAX_RECORD_BYTES + 1)}
-    yield "verdict", {"state": "maybe"}
-    yield "verdict", {"state": "refused", "reason": "x" * 1025}
+    receipt = {"seq": 1, "state": "queued", "retry_s": 1.0}
+    yield "receipt", receipt | {"state": "maybe"}
+    for retry_s in (-1.0, 1e9, float("nan")):
+        yield "receipt", receipt | {"retry_s": retry_s}
+    yield "receipt", receipt | {"outcomes": [[1, "some text"]]}
+    yield "receipt", receipt | {"outcomes": [[1, None]] * 17}
     yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
     yield "refusal", {"reason": "x" * 33, "text": ""}
     yield "refusal", {"reason": "x", "text": "x" * 1025}

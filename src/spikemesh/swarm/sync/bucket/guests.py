@@ -20,7 +20,7 @@ import msgspec
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, Receipt
-from spikemesh.swarm.codec.canonical import Id, encode, parse
+from spikemesh.swarm.codec.canonical import Id, parse
 from spikemesh.swarm.crdt import BlobRef, Record
 from spikemesh.swarm.sync.backend import GuestInbox, NodeContext
 from spikemesh.swarm.sync.bucket.client import PAGE_NAMES, BucketClient, is_hash
@@ -187,7 +187,7 @@ class BucketInbox:
 
         # The receipts come first, because a guest that misses its files without a receipt uploads them again.
         receipts = Receipts(nonce=self._rng.getrandbits(62), by_guest=self._receipts)
-        await self._client.put(receipts_name, encode(receipts))
+        await self._client.put(receipts_name, msgspec.msgpack.encode(receipts))
         self._has_written = True
         for name in finished:
             await self._delete_folder(f"{root}/{name}")

@@ -184,9 +184,8 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
 
 
 def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
-    credit = (
-        f"{format_tokens(guest.num_credited_tokens)} tokens in {format_count(guest.num_credited_updates, 'update')}"
-    )
+    updates = format_count(guest.num_credited_updates, "update")
+    credit = f"{format_tokens(guest.num_credited_tokens)} tokens in {updates}"
     yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"
     if guest.num_submitted:
         yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used since the node's last start"

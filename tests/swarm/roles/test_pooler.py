@@ -1,0 +1,316 @@
+"""Guests train without waiting, spread over the sealers and outlive them. Sealers publish pools at their own pace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from spikemesh.notices import Code
+from spikemesh.run.monitor.collect import collect_statistics
+from spikemesh.run.monitor.health import find_notices
+from spikemesh.run.monitor.pooling import QUIET_UNREACHABLE_S
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
+from spikemesh.swarm.crdt.moderation import AddSealer
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_INTERVAL_S
+from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
+from spikemesh.swarm.roles.submitter import rank_sealers
+from tests.support.sim.disk import MemoryBlobs
+from tests.support.sim.fixtures import peer_id
+from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
+from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+
+SEALERS = (peer_id(0), peer_id(1))
+GUEST = next(number for number in range(10, 99) if rank_sealers(SEALERS, peer_id(number))[0] == peer_id(0))
+"""A guest that prefers the founder."""
+
+
+def run_public(
+    backend: str,
+    scenario: Callable[[Mesh, QuadraticModel], Coroutine[Any, Any, None]],
+    genesis: Genesis = PUBLIC_GENESIS,
+) -> None:
+    async def main(mesh: Mesh) -> None:
+        await scenario(mesh, QuadraticModel())
+        for number in list(mesh.nodes):
+            await mesh.stop(number)  # This raises the error of a node that has crashed.
+
+    run_in_mesh(backend, main, genesis=genesis)
+
+
+async def join_guest(mesh: Mesh, model: QuadraticModel, number: int = GUEST) -> SimulatedGuest:
+    return SimulatedGuest(await mesh.join(number, invite=None, name=f"guest {number}"), model)
+
+
+async def add_second_sealer(mesh: Mesh, model: QuadraticModel) -> Node:
+    """Start a member, and name it as a sealer while it runs."""
+    second = await mesh.join(1, pooling=model.pooling)
+    await mesh.decide(AddSealer(second.id))
+    await mesh.wait_until(lambda: second.pooler.is_active, timeout_s=30)
+    await mesh.clock.sleep(12)  # It writes its receipts to the bucket.
+    return second
+
+
+def list_pools(node: Node) -> list[Update]:
+    return [record.body for record in node.ledger.records.iter_visible() if record.body.pool is not None]
+
+
+def find_codes(node: Node) -> set[Code]:
+    return {notice.code for notice in find_notices(collect_statistics(node))}
+
+
+@each_backend
+def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        first = await mesh.join(0, pooling=model.pooling)
+        await add_second_sealer(mesh, model)
+        loss_before = model.compute_loss(first.ledger.theta0)
+        guests = [await join_guest(mesh, model, number) for number in range(10, 16)]
+        await asyncio.gather(*(guest.train(3 * ROUND_S, 5) for guest in guests))
+        await mesh.wait_until(lambda: all(guest.num_used == 5 for guest in guests), timeout_s=60)
+        await mesh.settle()
+
+        assert model.compute_loss(first.ledger.materialize(first.ledger.replica.accumulator)) < loss_before
+        for sealer in SEALERS:
+            pools = [pool for pool in list_pools(first) if pool.signer == sealer]
+            assert [pool.seq for pool in pools] == [*range(1, len(pools) + 1)]
+            assert all(pool.weight == WEIGHT_ONE and pool.version_vector is not None for pool in pools)
+            own_guests = {guest.node.id for guest in guests if rank_sealers(SEALERS, guest.node.id)[0] == sealer}
+            assert {entry.key for pool in pools for entry in pool.pool or ()} == own_guests != set()
+        for guest in guests:
+            stats = collect_statistics(guest.node)
+            assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 5)
+            assert stats.guest.is_established and not guest.node.ledger.outbox.unsent
+            assert not find_notices(stats)
+        pooling = collect_statistics(first).pooling
+        assert (pooling.num_guests, pooling.num_established, pooling.num_queued) == (6, 6, 0)
+        assert pooling.num_pools == sum(pool.signer == first.id for pool in list_pools(first))
+
+        # A sealer that restarts learns the reputations from the pools.
+        await mesh.seal()
+        await mesh.stop(0)
+        first = await mesh.join(0, pooling=model.pooling)
+        await mesh.clock.sleep(0.1)
+        assert all(first.context.is_established(guest.node.id) for guest in guests)
+
+    run_public(backend, scenario)
+
+
+@pytest.mark.parametrize("closing_s", [0.0, 7.0])
+def test_batches_close_by_time_and_an_empty_one_costs_nothing(closing_s: float) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        starts_s = []
+
+        async def offload(work: Callable[..., Any], *args: Any) -> Any:
+            num_gradients = model.num_gradients
+            result = work(*args)
+            if model.num_gradients > num_gradients:
+                starts_s.append(mesh.clock.monotonic_s())
+                await mesh.clock.sleep(closing_s)
+            return result
+
+        await mesh.join(0, pooling=model.pooling, offload=offload)
+        guest = await join_guest(mesh, model)
+        await mesh.clock.sleep(20)
+        assert not starts_s
+        await guest.train(0.7, 20 + 6 * round(closing_s))
+        gaps_s = [later - earlier for earlier, later in pairwise(starts_s)]
+        assert len(gaps_s) >= 2 and min(gaps_s) >= max(MIN_INTERVAL_S, closing_s / CLOSING_SHARE) - 1e-6
+
+    run_public("gossip", scenario)
+
+
+@pytest.mark.long
+@each_backend
+@pytest.mark.parametrize("trouble", ["offline", "no model", "no data"])
+def test_guest_moves_to_the_second_sealer_and_back(backend: str, trouble: str) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        first_model = QuadraticModel()
+        first_model.is_available = trouble != "no data"
+        first = await mesh.join(0, pooling=None if trouble == "no model" else first_model.pooling)
+        second = await add_second_sealer(mesh, model)
+        guest = await join_guest(mesh, model)
+        if trouble == "offline":
+            await mesh.stop(0)
+        await guest.train(2 * ROUND_S, 8)
+        assert guest.num_used >= 4
+        assert {pool.signer for pool in list_pools(second)} == {second.id}
+        if trouble == "no data":
+            assert len(mesh.find_events(0, Code.POOLING_FAILED)) == 1
+            assert Code.POOLING_PAUSED in find_codes(first)
+            first_model.is_available = True
+        else:
+            if trouble == "no model":
+                await mesh.stop(0)
+            first = await mesh.join(0, pooling=first_model.pooling)
+        await guest.train(2 * ROUND_S, round(OUTAGE_RETRY_S / ROUND_S))
+        assert list_pools(second)[-1].signer == first.id
+        assert Code.POOLING_PAUSED not in find_codes(first)
+
+    run_public(backend, scenario)
+
+
+def test_batch_outlasts_a_short_outage() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guest = await join_guest(mesh, model)
+        model.is_available = False
+        await guest.submit()
+        await mesh.wait_until(lambda: sealer.pooler.outage is not None, timeout_s=10)
+        model.is_available = True
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=OUTAGE_RETRY_S + 10)
+
+    run_public("gossip", scenario)
+
+
+@each_backend
+def test_guest_trains_on_without_a_sealer_and_resumes_after_a_restart(backend: str, tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        node = await mesh.join(GUEST, invite=None)
+        await mesh.stop(0)
+        num_rounds = round(3 * QUIET_UNREACHABLE_S / ROUND_S)
+        worker, trainer = mesh.make_worker(GUEST, tmp_path, num_rounds)
+        await asyncio.wait_for(worker.run(), num_rounds * ROUND_S + 0.1)
+        assert Code.NO_SEALER_FOR_GUEST in find_codes(node)
+        await mesh.clock.sleep(ROUND_S)
+        assert [record.body.seq for record in node.ledger.outbox.unsent] == [num_rounds]
+        assert len(list(node.ledger.store.blobs.hashes())) <= 3, "the deltas of replaced updates are deleted"
+
+        await mesh.stop(GUEST)
+        node = await mesh.join(GUEST, invite=None)
+        sealer = await mesh.join(0, pooling=model.pooling)
+        await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=60)
+        await mesh.wait_until(lambda: node.id in sealer.pooler.guests, timeout_s=10)
+        assert sealer.pooler.guests[node.id].seq == num_rounds
+        assert Code.NO_SEALER_FOR_GUEST not in find_codes(node)
+
+        # Whether or not a pool lists that update, the next one follows it, and starts from its optimizer state.
+        await mesh.stop(0)
+        await mesh.stop(GUEST)
+        node = await mesh.join(GUEST, invite=None)
+        worker, resumed = mesh.make_worker(GUEST, tmp_path, num_rounds + 1)
+        await worker.run()
+        newest = node.ledger.outbox.newest.body
+        assert (newest.seq, newest.round) == (num_rounds + 1, num_rounds + 1)
+        assert resumed.step == trainer.step + trainer.inner_steps
+
+    run_public(backend, scenario)
+
+
+def test_newer_update_does_not_replace_one_that_is_being_downloaded() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        guest = await join_guest(mesh, model)
+        serve = guest.node.handler
+
+        async def serve_slowly(key: bytes, request: bytes) -> bytes:
+            await mesh.clock.sleep(5)
+            return await serve(key, request)
+
+        guest.node.handler = serve_slowly  # type: ignore[assignment]
+        for _ in range(30):
+            await guest.train(1.0, 1)
+            assert len(guest.node.ledger.outbox.unsent) <= 2
+        assert guest.num_used >= 2
+
+    run_public("gossip", scenario)
+
+
+@each_backend
+@pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
+def test_guest_whose_delta_is_lost_goes_on(backend: str, damage: Callable[[MemoryBlobs, bytes], None]) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        guest = await join_guest(mesh, model)
+        lost = await guest.submit()
+        damage(guest.node.ledger.store.blobs, lost.body.delta_hash)
+        await guest.train(ROUND_S, 1)
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=180)
+
+    run_public(backend, scenario)
+
+
+def test_guest_and_sealer_hand_over_their_work_when_they_stop() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        member = await mesh.join(2)
+        guest = await join_guest(mesh, model)
+        await mesh.clock.sleep(MIN_INTERVAL_S - mesh.clock.time_s() % MIN_INTERVAL_S + 0.1)  # A batch has just closed.
+        mesh.running[GUEST].cancel()
+        await guest.submit()
+        await guest.node.hand_over()
+        mesh.running[0].cancel()
+        await mesh.clock.sleep(2 * MIN_INTERVAL_S)
+        assert not list_pools(sealer)
+        await sealer.hand_over()
+        assert member.ledger.records.count_credit(guest.node.id).num_updates == 1
+
+        # Without a sealer, the guest stops at once and keeps its update.
+        await guest.submit()
+        await asyncio.wait_for(guest.node.hand_over(), 1)
+        assert guest.node.ledger.outbox.unsent
+
+    run_public("gossip", scenario)
+
+
+@each_backend
+def test_finished_model_does_not_change(backend: str) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guests = [await join_guest(mesh, model, number) for number in (10, 11, 12)]
+        await asyncio.gather(*(guest.train(ROUND_S, 5) for guest in guests))
+        await mesh.settle()
+        assert sealer.ledger.records.num_tokens == 4 * ROUND_TOKENS
+        assert not sealer.pooler.queue.num_updates and not any(guest.node.ledger.outbox.unsent for guest in guests)
+
+    run_public(backend, scenario, make_budget_genesis(4, PUBLIC_GENESIS))
+
+
+def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guest = await join_guest(mesh, model)
+        guest.signal = -1
+        await guest.train(ROUND_S, 3)
+        assert guest.node.submitter.totals.num_unused and not find_codes(guest.node)
+        await guest.train(ROUND_S, 2)
+        (notice,) = find_notices(collect_statistics(guest.node))
+        assert (notice.code, notice.fields["reason"]) == (Code.UPDATES_NOT_USED, "low reputation")
+        (screened,) = collect_statistics(sealer).pooling.screened
+        assert (screened.name, screened.num_rejected, screened.reason) == (guest.node.name, 4, "low reputation")
+        assert screened.reputation < 0
+
+        guest.signal = 0.4
+        await guest.train(ROUND_S, 12)
+        assert guest.num_used and not find_codes(guest.node)
+
+    run_public("gossip", scenario)
+
+
+@pytest.mark.long
+def test_discarded_branch_takes_the_remainder_with_it() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0)
+        second = await add_second_sealer(mesh, model)
+        guest = await join_guest(mesh, model)
+        await mesh.train(0)
+        await guest.train(ROUND_S, 2)
+        await mesh.settle()
+        mesh.split(0)
+        await guest.train(MIN_INTERVAL_S, 40)
+        await mesh.train(0, 60)
+        aggregator = second.pooler._screening.aggregator
+        assert aggregator.remainder is not None
+        mesh.split()
+        await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
+        await mesh.clock.sleep(1)
+        assert aggregator.remainder is None
+
+    run_public("gossip", scenario)
