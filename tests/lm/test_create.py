@@ -250,14 +250,15 @@ def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -
     assert RunFolder(tmp_path / "other").read_config() == expected
 
 
-def test_eval_data_with_splits_uses_the_validation_split(trained: Any, tmp_path: Path) -> None:
+def test_eval_data_with_splits_never_uses_the_validation_split(trained: Any, tmp_path: Path) -> None:
+    """A run's public validation set comes from that split."""
     losses = []
     for train, validation in (("a", "b"), ("c", "b"), ("c", "d")):
         (tmp_path / "train.txt").write_text(train * 99)
         (tmp_path / "valid.txt").write_text(validation * 99)
         evaluate = make_evaluator(trained.genesis, NodeConfig(eval_data=str(tmp_path)))
         losses.append(evaluate(trained.theta))
-    assert losses[0] == losses[1] != losses[2]
+    assert losses[0] != losses[1] == losses[2]
 
 
 def test_preset_of_another_model_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:

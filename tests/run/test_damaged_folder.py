@@ -50,7 +50,6 @@ class FakeTraining:
     """A `Training` without torch, which also gives the test the node's session and events."""
 
     num_rounds: int
-    evaluator = None
     state_bytes = 0
     events: list[Notice] = field(default_factory=list)
     session: NodeSession = field(init=False)

@@ -1,74 +1,93 @@
 """Let other threads have a loss measured in the training loop's thread, which alone may touch the model.
 
-The thread that publishes a round needs losses to check its update, and a sealer needs them to judge a guest's. Such a
-thread calls `ask` with flat weights `theta`, and blocks until the loop calls `answer`.
+The thread that publishes a round needs losses to check its update, and the sealer of an attached model needs losses and
+gradients to screen its guests' updates. Such a thread calls `ask` or `run`, and blocks until the loop calls `answer`.
 """
 
 from __future__ import annotations
 
-import queue
 import threading
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import Any, NamedTuple
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.utils.coordinates import Vector
 
+T = TypeVar("T")
+
 
 class _Request(NamedTuple):
-    theta: Vector
-    loss: Future[float | None]
+    measure: Callable[[], Any]
+    result: Future[Any]
 
 
 class LossRequests:
-    """A queue of weights whose held-out loss another thread needs. The loop answers it between its steps.
+    """A queue of measurements that other threads need. The loop answers it between its steps.
 
-    If a measurement fails, the error is raised in the loop. The thread that has asked continues without a loss, so
+    If a measurement fails, the error is raised in the loop. The thread that has asked continues without a result, so
     that the round that it is publishing is not lost.
 
     Args:
-        measure_loss: Returns the loss of the given weights.
+        measure_loss: Returns the held-out loss of the given weights.
     """
 
     def __init__(self, measure_loss: Callable[[Vector], float | None]) -> None:
         self._measure_loss = measure_loss
-        self._requests: queue.SimpleQueue[_Request] = queue.SimpleQueue()
+        self._requests: deque[_Request] = deque()
         self._has_news = threading.Event()
         self._lock = threading.Lock()
         self._is_closed = False
 
     def ask(self, theta: Vector) -> float | None:
         """From another thread, wait for the loss of the weights `theta`. Return None if it cannot be measured."""
-        request = _Request(theta, Future())
+        return self.run(partial(self._measure_loss, theta))
+
+    def run(self, measure: Callable[[], T], timeout_s: float | None = None) -> T | None:
+        """From another thread, have the loop call `measure`, and return the result.
+
+        The result is None if `measure` raises, if the loop has ended, or if it does not begin within `timeout_s`.
+        """
+        request = _Request(measure, Future())
         with self._lock:
             if self._is_closed:
                 return None
-            self._requests.put(request)
+            self._requests.append(request)
         self._has_news.set()
-        return request.loss.result()
+        if not wait([request.result], timeout_s).done:
+            with self._lock:
+                if request in self._requests:  # Otherwise the loop is measuring already.
+                    self._requests.remove(request)
+                    return None
+        result: T | None = request.result.result()
+        return result
 
     # --- In the loop's thread
 
     def answer(self) -> None:
-        """Measure the queued weights."""
-        while not self._requests.empty():
-            request = self._requests.get()
-            loss = None
+        """Carry out the queued measurements."""
+        while (request := self._take_request()) is not None:
+            result = None
             try:
-                loss = self._measure_loss(request.theta)
+                result = request.measure()
             finally:
-                request.loss.set_result(loss)
+                request.result.set_result(result)
+
+    def _take_request(self) -> _Request | None:
+        with self._lock:
+            return self._requests.popleft() if self._requests else None
 
     def wait(self, job: Future[Any]) -> None:
         """Block until there is a request to answer or `job` is done. This may also return earlier."""
         job.add_done_callback(lambda _: self._has_news.set())
-        if self._requests.empty():
+        if not self._requests:
             self._has_news.wait()
         self._has_news.clear()
 
     def close(self) -> None:
-        """Give all queued and future requests no loss, so that no thread waits for a loop that has ended."""
+        """Give all queued and future requests no result, so that no thread waits for a loop that has ended."""
         with self._lock:
             self._is_closed = True
-        while not self._requests.empty():
-            self._requests.get().loss.set_result(None)
+        while (request := self._take_request()) is not None:
+            request.result.set_result(None)

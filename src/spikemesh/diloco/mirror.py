@@ -105,6 +105,14 @@ class Mirror:
             self._model.unstash()
             self.is_lent = False
 
+    def flatten(self, tensors: Mapping[str, Tensor]) -> Floats:
+        """Return one CPU tensor per trainable parameter, such as its gradient, as a vector [A] like `values`."""
+        flat = np.empty_like(self.values)
+        for name, span in self.spans.items():
+            values = tensors[name][self._masks[name]] if name in self._masks else tensors[name].flatten()
+            flat[span] = values.float().numpy()
+        return flat
+
     def _write(self, name: str, values: Tensor) -> None:
         shape = self._model.trainable[name].shape
         if name in self._masks:

@@ -13,7 +13,8 @@ Training it in a run:
     create, inheritance: Create a run from new or pretrained weights.
     worker, dataset: Load and recognize the dataset, build the trainer, and run its loop for a node.
     model_functions: What a node needs from the model, even if it does not train.
-    evaluator: Measures the held-out loss by which sealers and the admin judge updates.
+    evaluator: Opens the text on which updates are measured, and measures the loss for the admin's commands.
+    pooling: The gradient and the losses with which a sealer screens its guests' updates.
     size, planner: Estimate the cost of a model and of a whole run, without building either.
 
 Using a trained model:

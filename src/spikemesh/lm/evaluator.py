@@ -1,15 +1,14 @@
-"""Build the function that maps a flat parameter vector to its held-out loss, in nats per byte, without torch.
+"""Open the text on which a node measures updates, and build the admin's evaluator, which needs no torch.
 
-A sealer uses it to test an update from a guest (a worker without an invite) before that update counts. The admin's
-commands use it to measure what updates have done to the model. Both compare losses, so every call scores the same
-sample of text. The sample is drawn at random from a large dataset, so that a guest cannot know it.
+A sealer screens its guests' updates on this text (see `pooling`), and the admin's commands measure on it what updates
+have done to the model. It never includes the run's validation set, because an update can be fitted to a known text.
 """
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -21,8 +20,11 @@ from spikemesh.run.config.node_config import NodeConfig, decode_dataset, encode_
 from spikemesh.run.model_functions import Evaluator
 from spikemesh.swarm.crdt import Genesis
 
+if TYPE_CHECKING:
+    from spikemesh.lm.data.random_text import RandomText
+
 MAX_ATTEMPTS = 6
-"""A download is given up within seconds, because a starting node waits for it."""
+"""A download is given up within seconds, because a starting node or a batch of guests' updates waits for it."""
 
 SEQUENCE_BYTES = 512
 MIN_SAMPLE_BYTES = 2048
@@ -31,41 +33,52 @@ MAX_SAMPLE_COST = 1 << 34
 """The limit on the sample's bytes times the model's trainable parameters. `MIN_SAMPLE_BYTES` takes precedence."""
 
 
-def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
-    """Return an evaluator for the run that `genesis` defines, on a node with the options `config`.
+def open_eval_text(genesis: Genesis, config: NodeConfig) -> RandomText:
+    """Open the node's `eval_data`, or else its own dataset, or else the run's. The places that it reads are secret.
 
-    The sample comes from `config.eval_data` if that is set, and otherwise from the held-out part of the training data.
+    Raises:
+        DataError: If the dataset cannot be listed, or if the run is public and the node has no dataset.
+    """
+    from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+    from spikemesh.lm.data.random_text import RandomText
+    from spikemesh.lm.data.reader import PieceReader
+    from spikemesh.lm.data.sources import list_dataset
+    from spikemesh.lm.worker_data import get_run_dataset
+
+    dataset = read_run_dataset(genesis)
+    retrier = Retrier(MAX_ATTEMPTS)
+    location = config.eval_data or config.data
+    if not location and dataset.source is not None:
+        files = get_run_dataset(genesis, config).open_files(retrier)
+    elif not location and genesis.is_public:
+        raise DataError("the run does not include a dataset, and this node has none of its own.")
+    else:
+        # Without a location, this lists the standard library. Any text shows a harmful update better than none.
+        listing, _ = list_dataset(decode_dataset(location) if location else None, config.column)
+        files = DatasetFiles(listing, retrier, Permissions.for_own(listing))
+    # Without a seed, the generator takes its state from the operating system.
+    return RandomText(PieceReader(files, excluded=dataset.excluded), np.random.default_rng())
+
+
+def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
+    """Return the function from flat weights to their loss in nats per byte. All its calls score the same sample.
 
     Raises:
         DataError: If the text cannot be read.
         InvalidData: If the run's model is not one that this version of spikemesh can build.
     """
-    from spikemesh.lm.data import Corpus, take_spaced_pieces
-    from spikemesh.lm.data.files import Retrier
+    from spikemesh.lm.data import take_spaced_pieces
     from spikemesh.lm.inference import Runtime, score_documents
     from spikemesh.lm.model import ModelWeights
-    from spikemesh.lm.worker_data import get_run_dataset
 
     model_config = read_model_config(genesis)
-    if location := config.eval_data or config.data:
-        corpus = Corpus.load(decode_dataset(location), column=config.column)
-    elif read_run_dataset(genesis).source is None:
-        corpus = Corpus.load()  # The run is private, and any text shows a harmful update better than none.
-    else:
-        files = get_run_dataset(genesis, config).open_files(Retrier(MAX_ATTEMPTS))
-        corpus = Corpus.sample(files, first_piece=secrets.randbits(32))
-    # A larger model gets a smaller sample, so that judging an update does not take too long.
+    text = open_eval_text(genesis, config).read_text()
+    # A larger model gets a smaller sample, so that measuring an update does not take too long.
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
-    text = corpus.held_out_text
-    if config.eval_data and not corpus.listing.validation:
-        # `Corpus.load` splits every dataset. The node does not train on `eval_data`, so take the larger part.
-        text = corpus.train_text
-    if not len(text):
-        raise DataError("none of the dataset is held out, because its documents are too much alike.")
     sample = take_spaced_pieces(text, num_pieces=num_bytes // SEQUENCE_BYTES, piece_bytes=SEQUENCE_BYTES)
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
-        # A poisoned model can overflow. The loss is then infinite or NaN, for which a sealer refuses the update.
+        # A poisoned model can overflow. The loss is then infinite or NaN.
         score = score_documents(Runtime(ModelWeights.from_flat(model_config, theta)), sample)
         return score.total_nats / score.num_bytes
 
@@ -80,7 +93,7 @@ def check_eval_data(location: str | Path, column: str) -> None:
 
 
 def make_eval_options(eval_data: str | Path | None, column: str) -> Mapping[str, object]:
-    """Return the options that make a node judge updates on `eval_data`. Raise `DataError` if it has no usable text."""
+    """Return the options that make a node measure on `eval_data`. Raise `DataError` if it has no usable text."""
     if eval_data is None:
         return {}
     check_eval_data(eval_data, column)

@@ -1,4 +1,4 @@
-"""The functions through which a node evaluates, samples and loads the spiking model. Only loading needs torch.
+"""The functions through which a node evaluates, samples and loads the spiking model. Importing them needs no torch.
 
 `run` must not import `lm`, so it receives them as `SPIKING_MODEL`. The sample is for the dashboard: a short generated
 text, and a *raster* that shows which neurons fired at each of its tokens.
@@ -9,10 +9,10 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.diloco.model_functions import make_weight_rule
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.inference.shading import shade_events, spread_indices
 from spikemesh.lm.loading import ARCHITECTURE, load_model_file, read_model_config
+from spikemesh.lm.pooling import make_pooling_model
 from spikemesh.lm.validation import make_scorer
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
@@ -58,7 +58,7 @@ SPIKING_MODEL = ModelFunctions(
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
     make_scorer=make_scorer,
-    make_weight_rule=make_weight_rule,
+    make_pooling_model=make_pooling_model,
     sample=sample_model,
     load=load_model_file,
 )

@@ -76,9 +76,6 @@ class TrainingSetup:
     def get_or_make_thread(self) -> Executor:
         return self.thread or make_low_priority_thread(self.config.nice)
 
-    evaluator = None
-    """The node builds its own evaluator for a spiking model, so that it works without training too."""
-
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
         """Choose a device for the run's model. Return None if it is not a spiking model, so the node does not train."""
         if genesis.architecture != ARCHITECTURE:
@@ -143,13 +140,13 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
-    plan = thread.submit(_choose_plan, training.config, genesis, judges_guests=False).result()
+    plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
     thread.submit(check_device, model_config, train_config, plan).result()
     state_bytes = estimate_state_bytes(model_config.layout, train_config)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes)
 
 
-def _choose_plan(config: NodeConfig, genesis: Genesis, *, judges_guests: bool) -> DevicePlan:
+def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) -> DevicePlan:
     from spikemesh.lm.train import TrainConfig, plan_training
 
     return plan_training(
@@ -158,7 +155,7 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, judges_guests: bool) -
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
-        judges_guests=judges_guests,
+        screens_guests=screens_guests,
     )
 
 
@@ -252,10 +249,10 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         bytes_per_token = tokenized.bytes_per_token
         events.emit(describe_tokens(tokenized))
     events.emit(dataset.describe(bytes_per_token))
-    # In a public run, a sealer needs memory to test the updates of uninvited workers (guests). `plan_device` could not
-    # know the node's role yet, so choose again.
+    # In a public run, a sealer needs memory to screen the updates of uninvited workers (guests). `plan_device` could
+    # not know the node's role yet, so choose again.
     if genesis.is_public and session.node.role == "sealer":
-        plan = _choose_plan(config, genesis, judges_guests=True)
+        plan = _choose_plan(config, genesis, screens_guests=True)
     size = model_config.layout.describe_size()
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
     if training.ranks is not None:

@@ -25,7 +25,7 @@ from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
-from spikemesh.run.model_functions import Evaluator, ModelFunctions
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
@@ -47,10 +47,6 @@ LAST_UPLOAD_TIMEOUT_S = 10.0
 
 class Training(Protocol):
     """How a node trains: with the built-in trainer (`TrainingSetup`), or in the user's loop (`spikemesh.attach`)."""
-
-    @property
-    def evaluator(self) -> Evaluator | None:
-        """Judges the updates of guests (workers without an invite), if the node has no code for the run's model."""
 
     @property
     def state_bytes(self) -> int:
@@ -196,8 +192,7 @@ async def run_node(
             listeners=listeners,
             cleanup=plan.cleanup,
             accept_run=accept_run,
-            evaluator=None if training is None else training.evaluator,
-            is_scoring=True,
+            is_serving=True,
         ) as session:
             if plan.training is not None and training is None:
                 session.node.is_training = False

@@ -14,11 +14,12 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import Score
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
 Evaluator = Callable[[npt.NDArray[np.float32]], float]
-"""Maps a flat parameter vector to its held-out loss."""
+"""Maps a flat parameter vector to its loss on a fixed sample."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,21 +31,22 @@ class ModelFunctions:
 
     Attributes:
         architecture: The `Genesis.architecture` of the runs that these functions are for.
-        make_weight_rule: Returns the function from the number of workers to the integer factor with which a sealer
-            merges the update of a guest (a worker without an invite).
         loss_unit: How to show the model's loss.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
-        make_evaluator: Returns the evaluator with which a node with these options judges updates.
+        make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
+        make_pooling_model: Returns the functions with which a node with these options would screen the updates of
+            guests (workers without an invite). If the last argument says that it is a sealer already, this raises a
+            `SpikemeshError` unless they can work.
         make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
         sample: Generates text for the dashboard from the weights, their digest and their number of updates.
         load: Returns the merged weights in a node's folder as a torch module.
     """
 
     architecture: str
-    make_weight_rule: Callable[[Genesis], Callable[[int], int]]
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
+    make_pooling_model: Callable[[Genesis, NodeConfig, bool], PoolingModel] | None = None
     make_scorer: Callable[[Genesis, RunFolder], Score] | None = None
     sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample] | None = None
     load: Callable[[Path], Any] | None = None
@@ -53,4 +55,4 @@ class ModelFunctions:
         """Return the functions that apply to this run. A node can follow a run whose model it has no code for."""
         if genesis.architecture == self.architecture:
             return self
-        return ModelFunctions(architecture=genesis.architecture, make_weight_rule=self.make_weight_rule)
+        return ModelFunctions(architecture=genesis.architecture)

@@ -18,15 +18,13 @@ import random
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 
-from spikemesh.errors import DataError, DataUnavailable, PeerUnreachable, StoreError, join_sentences
+from spikemesh.errors import InvalidData, PeerUnreachable, StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.config.node_config import NodeConfig
@@ -34,7 +32,7 @@ from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
-from spikemesh.run.model_functions import Evaluator, ModelFunctions
+from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.relay import RelayMonitor, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
@@ -96,23 +94,22 @@ async def open_node(
     save_config: bool = True,
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Genesis], None] = lambda _: None,
-    evaluator: Evaluator | None = None,
-    is_scoring: bool = False,
+    is_serving: bool = False,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
     Args:
         folder: The node's folder, which is locked while the node is open.
         config: The node's options.
-        model: The functions through which the node validates guests.
+        model: The functions through which the node screens guests' updates and scores the model.
         contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
             genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
         save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
-        evaluator: Judges the updates of guests if `model` cannot. Without either, the guests have to wait.
-        is_scoring: Whether a sealer measures the validation curve. A node that runs for one command does not.
+        is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
+            one command does neither.
     """
 
     def accept(genesis: Genesis) -> None:
@@ -145,11 +142,13 @@ async def open_node(
             theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
-            is_sealer = identity.id in ledger.roster.sealers
-            validation = await asyncio.to_thread(
-                _make_validation, model, genesis, config, evaluator, theta0 if is_sealer else None
-            )
-            make_scorer = model.make_scorer if is_scoring else None
+            pooling = None
+            if is_serving and genesis.is_public:
+                is_sealer = identity.id in ledger.roster.sealers
+                pooling = await asyncio.to_thread(_make_pooling_model, model, genesis, config, is_sealer=is_sealer)
+                if is_sealer and pooling is None:
+                    events.emit(_describe_missing_pooling())
+            make_scorer = model.make_scorer if is_serving else None
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -158,7 +157,7 @@ async def open_node(
                 rng=random.Random(identity.id),
                 invite=folder.read_invite(),
                 admin_key=admin_key,
-                pooling=validation,
+                pooling=pooling,
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
                 is_training=config.train,
@@ -341,36 +340,24 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_validation(
-    model: ModelFunctions, genesis: Genesis, config: NodeConfig, evaluator: Evaluator | None, trial: Vector | None
+def _make_pooling_model(
+    model: ModelFunctions, genesis: Genesis, config: NodeConfig, *, is_sealer: bool
 ) -> PoolingModel | None:
-    """Return how the node tests the updates of guests (uninvited workers), or None if the run has none or it cannot.
-
-    Args:
-        evaluator: Used only if `model` cannot make an evaluator. The one from `model` loads its text on first use.
-        trial: Weights to evaluate at once, so that a sealer without usable text fails to start.
-    """
-    if not genesis.is_public:
+    """Return how the node screens the updates of guests (uninvited workers), or None if it has no code for that."""
+    if model.make_pooling_model is None:
         return None
-    if model.make_evaluator is not None:
-        load = cache(partial(model.make_evaluator, genesis, config))
-
-        def evaluate(weights: npt.NDArray[np.float32]) -> float:
-            return load()(weights)
-
-        evaluator = evaluate
-        try:
-            if trial is not None:
-                evaluate(trial[:])
-        except DataUnavailable:  # An outage must not end the node, which tries again when a guest needs it.
-            pass
-        except DataError as error:
-            problem = "this run is public, so this node needs text on which to validate guests' updates"
-            hint = join_sentences(error.hint, "Pass such text (--eval-data).")
-            raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
-    if evaluator is None:
+    try:
+        return model.make_pooling_model(genesis, config, is_sealer)
+    except InvalidData:  # A node can follow a run whose model it cannot build.
+        if is_sealer:
+            raise
         return None
-    return None
+
+
+def _describe_missing_pooling() -> Notice:
+    text = "this sealer cannot compute the model's loss, so it does not take the updates of this public run's guests"
+    hint = "Start it from the run's training script, and pass `sample_loss` to `spikemesh.attach`."
+    return Notice.warning(Code.SEALER_LACKS_LOSS, text, hint=hint)
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

@@ -205,7 +205,7 @@ def test_later_evaluation_does_not_make_borrowed_weights_count(tmp_path: Path, m
         learner = swarm._node.learner
         with ThreadPoolExecutor(1) as thread:
             loss = thread.submit(learner.evaluate, learner.outer.merged)  # As a sealer does to judge a guest.
-            hang.wait_until(lambda: not learner.loss_requests._requests.empty(), lambda: "no request")
+            hang.wait_until(lambda: learner.loss_requests._requests, lambda: "no request")
             loop.idle_until(loss.done)
         loop.train(4)
     assert not spikemesh.open(tmp_path).log()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +14,10 @@ from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
+from spikemesh.lm.train.device import plan_screening
 from tests.hang import HANG_S
+
+AUTO = {"device": "auto", "precision": "auto"}
 
 
 @dataclass
@@ -27,7 +31,7 @@ class Machine:
     has_triton: bool = False
     has_cpu_bf16: bool = False
 
-    def plan(self, preset: str = "1b", batch_size: int = 8, **options: object) -> DevicePlan:
+    def plan(self, preset: str = "1b", batch_size: int = 8, choose: Callable[..., DevicePlan] = plan_training, **options: object) -> DevicePlan:
         config, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": 512})
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
@@ -42,7 +46,7 @@ class Machine:
             patch.setattr(torch.backends.mps, "is_available", lambda: self.gpu == "mps")
             patch.setattr(torch.mps, "recommended_max_memory", lambda: int(self.gpu_gb * 1e9))
             patch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: self.has_cpu_bf16)
-            return plan_training(config, train_config, **options)
+            return choose(config, train_config, **options)
 
 
 @pytest.mark.long
@@ -79,12 +83,23 @@ def test_memory_that_torch_has_cached_counts_as_free() -> None:
     assert Machine(gpu="cuda", cached_gb=14).plan() == Machine(gpu="cuda").plan()
 
 
+def test_sealer_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
+    t4 = Machine(gpu="cuda", has_triton=True)
+    assert t4.plan("10b", choose=plan_screening, is_training=False, **AUTO).device == "cuda"
+    with pytest.raises(InsufficientMemory, match="--no-train"):
+        t4.plan("10b", screens_guests=True)
+
+    configs = load_preset("1b", {"train.batch_size": 64, "train.seq_len": 512})[:2]
+    screening = t4.plan("1b", 64, choose=plan_screening, is_training=True, **AUTO)
+    training = t4.plan("1b", 64, screens_guests=True)
+    assert screening.device == training.device == "cuda"
+    assert screening.estimate_screening_bytes(*configs) + training.estimate_bytes(*configs) <= 0.85 * 15e9
+
+
 @pytest.mark.long
-def test_sealer_of_a_public_run_needs_main_memory_to_judge_guests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With copies as large as any machine's memory, only a node that judges guests is refused."""
-    monkeypatch.setattr(device, "JUDGING_COPIES", 1 << 40)
+def test_sealer_of_a_public_run_needs_memory_to_screen_guests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without any memory for screening, only a node that screens guests is refused."""
+    monkeypatch.setattr(device, "SHARED_SCREENING_FRACTION", 0)
     (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
     options = {"data": text, "preset": "tiny", "tokens": 1, "overrides": {"train.inner_steps": 1}}
     with spikemesh.join(spikemesh.create(tmp_path / "private", **options), bind="127.0.0.1:0") as run:

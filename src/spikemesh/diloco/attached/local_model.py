@@ -88,7 +88,7 @@ class AttachedLocalModel(LocalModel):
         # The run's limit holds for `sync_every` steps at the initial learning rate, so scale it by both.
         num_rounds = max(num_steps, self.learner.round_length.num_steps) / self._config.sync_every
         max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
-        if self.node.role == "guest":  # A sealer tests a guest's update, but cannot test its buffers.
+        if self.node.role == "guest":  # A sealer screens a guest's update, but cannot screen its buffers.
             return RoundSummary(max_change)
         return RoundSummary(max_change, self._buffers.collect_changes().encode())
 

@@ -19,7 +19,7 @@ Autocast caches low-precision copies of the weights, so a write clears that cach
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Literal
 
@@ -35,7 +35,20 @@ from spikemesh.diloco.attached.tensors import ModelTensors
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.utils.coordinates import BufferSpec
 
-Operation = Literal["read", "write", "mask", "buffer", "stash", "unstash", "evaluate", "remember", "reset", "release"]
+Operation = Literal[
+    "read",
+    "write",
+    "mask",
+    "buffer",
+    "stash",
+    "unstash",
+    "evaluate",
+    "losses",
+    "gradient",
+    "remember",
+    "reset",
+    "release",
+]
 
 SAMPLED_VALUES = 256
 
@@ -45,14 +58,20 @@ class AttachedModel:
 
     Args:
         evaluate: Returns the model's held-out loss.
+        sample_loss: Returns the differentiable loss on the batch that a seed selects.
     """
 
     def __init__(
-        self, module: nn.Module, optimizers: Sequence[Optimizer], evaluate: Callable[[], float | Tensor] | None
+        self,
+        module: nn.Module,
+        optimizers: Sequence[Optimizer],
+        evaluate: Callable[[], float | Tensor] | None,
+        sample_loss: Callable[[int], Tensor] | None = None,
     ) -> None:
         self.module = module
         self.optimizers = optimizers
         self._evaluate = evaluate
+        self._sample_loss = sample_loss
         self._sharded_modules = [child for child in module.modules() if isinstance(child, FSDPModule)]
         self._reshard()
         self.tensors = ModelTensors.from_model(module, optimizers)
@@ -70,6 +89,10 @@ class AttachedModel:
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
 
+    @property
+    def can_screen(self) -> bool:
+        return self._sample_loss is not None
+
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""
         operations: dict[Operation, Callable[..., object]] = {
@@ -80,6 +103,8 @@ class AttachedModel:
             "stash": lambda _: self.stash(),
             "unstash": lambda _: self.unstash(),
             "evaluate": lambda name: self.evaluate(with_initial_buffers=name == "initial"),
+            "losses": lambda seeds: self.compute_losses(_parse_seeds(seeds)),
+            "gradient": lambda seeds: self.compute_gradient(_parse_seeds(seeds)),
             "remember": lambda _: self.remember_initial_buffers(),
             "reset": lambda _: self.reset_training_state(),
         }
@@ -245,8 +270,7 @@ class AttachedModel:
         """
         assert self._evaluate is not None
         self._command("evaluate", "initial" if with_initial_buffers else "")
-        gpus = {parameter.device for parameter in self._parameters.values() if parameter.is_cuda}
-        with _preserve_module_state(self.module), torch.random.fork_rng([*gpus]), torch.no_grad():
+        with _preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()), torch.no_grad():
             self.module.eval()
             if with_initial_buffers:
                 self._swap_in_initial_buffers()
@@ -255,6 +279,50 @@ class AttachedModel:
             return float(loss)
         except (TypeError, ValueError, RuntimeError) as error:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
+
+    def compute_losses(self, seeds: Sequence[int]) -> list[float]:
+        """Return the user's `sample_loss` for each seed, without affecting the training that it interrupts."""
+        self._command("losses", " ".join(map(str, seeds)))
+        with self._preserve_training_state(), torch.no_grad():
+            return [float(self._call_sample_loss(seed)) for seed in seeds]
+
+    def compute_gradient(self, seeds: Sequence[int]) -> dict[str, Tensor]:
+        """Return the mean gradient of `sample_loss` for each trainable parameter, on the CPU.
+
+        This uses `backward`, because FSDP2 and reentrant checkpointing do not support `torch.autograd.grad`.
+        """
+        self._command("gradient", " ".join(map(str, seeds)))
+        self._reshard()  # Only then does an FSDP2 module list the parameters that receive the gradients.
+        with self._preserve_training_state(), _set_gradients_aside(self.module), torch.enable_grad():
+            for seed in seeds:
+                loss = self._call_sample_loss(seed)
+                if not loss.requires_grad:
+                    raise TypeError("sample_loss must return a loss that has a gradient. Remove no_grad() or detach()")
+                (loss / len(seeds)).backward()  # type: ignore[no-untyped-call]
+            return {name: _read_gradient(parameter) for name, parameter in self.trainable.items()}
+
+    def _call_sample_loss(self, seed: int) -> Tensor:
+        assert self._sample_loss is not None
+        # Two weights are compared with the same seed, and must then also get the same dropout masks and noise.
+        torch.default_generator.manual_seed(seed)
+        for gpu in self._find_gpus():
+            torch.cuda.default_generators[gpu.index].manual_seed(seed)
+        loss = self._sample_loss(seed)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            raise TypeError(f"sample_loss must return the loss as a tensor with one number, got {loss!r:.100}")
+        return loss
+
+    @contextmanager
+    def _preserve_training_state(self) -> Iterator[None]:
+        """Let the model run in its current mode on copies of its buffers, and restore them and the random state."""
+        with _preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()):
+            for buffer in (*self.tensors.buffers.values(), *self.tensors.transients.values()):
+                if buffer.has_values:  # A layer such as BatchNorm changes its buffers in place.
+                    setattr(buffer.module, buffer.attribute, buffer.tensor.detach().clone())
+            yield
+
+    def _find_gpus(self) -> list[torch.device]:
+        return [*{parameter.device for parameter in self._parameters.values() if parameter.is_cuda}]
 
     def remember_initial_buffers(self) -> None:
         """Save the current buffers as the initial ones. The caller has just loaded the run's initial values."""
@@ -282,6 +350,38 @@ class AttachedModel:
             is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_quantized
             if is_dense and not np.isfinite(to_array(_get_shard(self.get(name)))).all():
                 self._set_shard(name, _get_shard(initial))
+
+
+def _parse_seeds(text: str) -> list[int]:
+    return [int(word) for word in text.split()]
+
+
+def _read_gradient(parameter: Tensor) -> Tensor:
+    """Return the whole dense gradient on the CPU. With FSDP2, all ranks must call this."""
+    gradient = parameter.grad
+    if gradient is None:
+        return torch.zeros(parameter.shape, device="cpu")
+    if isinstance(gradient, DTensor):
+        gradient = gradient.full_tensor()
+    return gradient.to_dense().to("cpu", copy=True)
+
+
+@contextmanager
+def _set_gradients_aside(model: nn.Module) -> Iterator[None]:
+    """Start a block without gradients, and give the parameters their old ones back after it."""
+    gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
+    with ExitStack() as stack:
+        for module in model.modules():
+            # DDP would average the new gradients in its buckets, which the old ones may be views of.
+            if isinstance(module, nn.parallel.DistributedDataParallel) and not module.static_graph:
+                stack.enter_context(module.no_sync())
+        try:
+            for parameter, _ in gradients:
+                parameter.grad = None
+            yield
+        finally:
+            for parameter, gradient in gradients:
+                parameter.grad = gradient
 
 
 def _get_shard(tensor: Tensor) -> Tensor:

@@ -8,15 +8,14 @@ for it: when the node is ready to train, it leaves a `Service` in an attribute, 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal, NamedTuple
 
+from spikemesh.diloco.attached.screening import AttachedScreener
 from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
-from spikemesh.diloco.outer.step import Floats
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
@@ -43,28 +42,20 @@ class AttachedTraining:
     """A `run.join.Training` for the user's own loop.
 
     Attributes:
+        screener: Lets the node pool guests' updates. It is None if the user has not passed `sample_loss`.
         learner: Set by the user's thread, once the model has the run's weights.
         service: Set by the node's thread, once it has caught up with the run. The node replaces it if it restarts with
             a new key, because a copy of its folder is using the old one.
     """
 
-    def __init__(self, description: ModelDescription, sync_every: int | Literal["auto"], *, can_evaluate: bool) -> None:
+    def __init__(
+        self, description: ModelDescription, sync_every: int | Literal["auto"], screener: AttachedScreener | None
+    ) -> None:
         self.description = description
         self._sync_every = sync_every
-        self._can_evaluate = can_evaluate
+        self.screener = screener
         self.learner: Learner | None = None
         self.service: Service | None = None
-
-    @property
-    def evaluator(self) -> Callable[[Floats], float] | None:
-        return self._evaluate if self._can_evaluate else None
-
-    def _evaluate(self, theta: Floats) -> float:
-        """Return the held-out loss of the flat weights `theta`, to judge the update of an uninvited worker."""
-        loss = None if self.learner is None else self.learner.evaluate(theta)
-        if loss is None:
-            raise TimeoutError  # The guest then submits its update again.
-        return loss
 
     @property
     def state_bytes(self) -> int:

@@ -9,7 +9,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -23,7 +23,7 @@ from spikemesh.utils.coordinates import Vector, iter_tiles
 class ParameterVector:
     """A model's parameters as a float32 `Vector` [A] whose slices can also be assigned. Reading a slice copies it.
 
-    The model may be on any device.
+    The model may be on any device. Tensors by the names of its parameters, such as gradients, can take its place.
 
     Attributes:
         spans: The coordinates of each parameter, by name.
@@ -31,8 +31,8 @@ class ParameterVector:
 
     dtype = np.dtype(np.float32)
 
-    def __init__(self, model: nn.Module) -> None:
-        parameters = dict(sorted(model.named_parameters()))
+    def __init__(self, model: nn.Module | Mapping[str, Tensor]) -> None:
+        parameters = dict(sorted(model.named_parameters() if isinstance(model, nn.Module) else model.items()))
         self._tensors = list(parameters.values())
         self._starts = [*accumulate((tensor.numel() for tensor in self._tensors), initial=0)]
         self.spans = {name: slice(*bounds) for name, bounds in zip(parameters, pairwise(self._starts), strict=True)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -13,10 +13,10 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from spikemesh.diloco.outer.optimizer import State, check_state
-from spikemesh.lm.model import ModelConfig, Role, SpikingLM
-from spikemesh.lm.model.layout import EMBEDDING
+from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import select_quantized
+from spikemesh.lm.train.param_groups import ParamGroup, get_param_group
 from spikemesh.lm.train.quantized_moments import QuantizedMoments
 from spikemesh.swarm.codec import LazyTensor
 
@@ -38,7 +38,7 @@ class AdamW:
     def __init__(self, model: SpikingLM, train_config: TrainConfig) -> None:
         self._train_config = train_config
         self._parameters = dict(sorted(model.named_parameters()))
-        self._groups: dict[_ParamGroup, list[str]] = {}
+        self._groups: dict[ParamGroup, list[str]] = {}
         self.exp_avg: dict[str, Tensor] = {}
         self.exp_avg_sq: dict[str, Tensor] = {}
         """The float32 first and second moments of the gradient, by parameter name."""
@@ -47,7 +47,7 @@ class AdamW:
         """For each key of `state()`, such as `adam.exp_avg`, the tensors that are concatenated under it."""
         quantized_names = select_quantized(model.config.layout, train_config.moment_bits)
         for name, values in self._parameters.items():
-            self._groups.setdefault(_get_param_group(name, model.config, train_config), []).append(name)
+            self._groups.setdefault(get_param_group(name, model.config, train_config), []).append(name)
             if name in quantized_names:
                 self._quantized[name] = QuantizedMoments(values)
                 buffers = self._quantized[name].buffers
@@ -60,11 +60,6 @@ class AdamW:
         self.num_steps = 0
         self.in_swarm = False
         """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
-
-    @property
-    def lr_multipliers(self) -> dict[str, float]:
-        """The factor by which each parameter's learning rate differs from the `lr` passed to `step`."""
-        return {name: group.lr_multiplier for group, names in self._groups.items() for name in names}
 
     def reset(self) -> None:
         """Clear the moments and the step count."""
@@ -157,26 +152,3 @@ class AdamW:
 
 def _read_buffer(buffer: Tensor) -> npt.NDArray[Any]:
     return buffer.flatten().cpu().numpy()
-
-
-class _ParamGroup(NamedTuple):
-    """The optimizer options that a group of parameters shares."""
-
-    lr_multiplier: float
-    weight_decay: float
-
-
-def _get_param_group(name: str, config: ModelConfig, train_config: TrainConfig) -> _ParamGroup:
-    """Return the learning-rate multiplier and the weight decay of the parameter `name`. Only matrices decay."""
-    layout = config.layout
-    if name == EMBEDDING:
-        return _ParamGroup(train_config.embedding_lr_mult, 0.0)
-    if name not in layout.matrices:
-        return _ParamGroup(1.0, 0.0)
-    matrix = layout.matrices[name]
-    multiplier = train_config.head_lr_mult if matrix.role is Role.HEAD else 1.0
-    if matrix.role is Role.OUT:  # Every layer adds to the residual stream, so their changes add up.
-        multiplier /= config.num_layers**train_config.depth_lr_exponent
-    if train_config.lr_base_fan_in:  # As in muP, a wider layer needs smaller steps for the same change in its output.
-        multiplier *= train_config.lr_base_fan_in / matrix.fan_in
-    return _ParamGroup(multiplier, train_config.weight_decay)

@@ -17,6 +17,13 @@ from spikemesh.utils.config import BaseConfig
 
 MAX_BATCH_TOKENS = 1 << 22
 
+MIN_SCREENING_TOKENS = 3072
+"""A sealer on a CPU screens updates on this much text, about 8 kB. That suffices to tell most updates from noise."""
+MIN_SCREENING_SEQUENCES = 8
+"""A sealer estimates the noise of a loss from the differences between sequences, so it needs several."""
+SCREENING_ROUND_SHARE = 1 / 32
+"""A sealer on a GPU screens on this share of a round's tokens, which makes a large model's scores far less noisy."""
+
 
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
@@ -84,6 +91,13 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     def num_steps(self) -> int:
         """The number of steps in those rounds."""
         return self.num_updates * self.inner_steps
+
+    def count_screening_sequences(self, *, on_cpu: bool) -> int:
+        """Return the number of sequences in a sample on which a sealer screens its guests' updates."""
+        num_tokens: float = MIN_SCREENING_TOKENS
+        if not on_cpu:
+            num_tokens = max(num_tokens, SCREENING_ROUND_SHARE * self.round_tokens)
+        return max(MIN_SCREENING_SEQUENCES, math.ceil(num_tokens / self.seq_len))
 
     def with_num_updates(self, num_updates: int) -> Self:
         """Return a copy whose budget is this many rounds, of all workers together."""

@@ -18,9 +18,14 @@ import torch
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_device_bytes, estimate_moment_bytes
+from spikemesh.lm.train.memory import (
+    USABLE_FRACTION,
+    estimate_device_bytes,
+    estimate_moment_bytes,
+    estimate_optimizer_bytes,
+)
 from spikemesh.lm.train.quantized_moments import import_kernels
-from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
@@ -34,8 +39,10 @@ MIN_FUSED_MICRO_BATCH = 16
 They store activations as [neurons, tokens, sequences], so the values of one neuron at one token are adjacent. A GPU
 reads 32 bytes at once, which are the 16-bit values of 16 sequences.
 """
-JUDGING_COPIES = 2
-"""To test the update of a guest (an uninvited worker), a sealer holds the weights and the C runtime's copy of them."""
+SHARED_SCREENING_FRACTION = 1 / 3
+"""A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""
+CPU_SCREENING_PASS_TOKENS = 1024
+"""More tokens at once are hardly faster on a CPU, and take main memory that the node needs for other work."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +98,10 @@ class DevicePlan:
             fused=self.fused,
         )
 
+    def estimate_screening_bytes(self, config: ModelConfig, train_config: TrainConfig) -> int:
+        """Estimate the peak memory on the device for one gradient, without an optimizer."""
+        return self.estimate_bytes(config, train_config) - estimate_optimizer_bytes(config, train_config)
+
     def __str__(self) -> str:
         parts = [self.device, self.precision, f"micro-batch {self.micro_batch}"]
         if self.checkpointing:
@@ -108,7 +119,7 @@ def plan_training(
     precision: str = "auto",
     micro_batch: int = 0,
     is_worker: bool = True,
-    judges_guests: bool = False,
+    screens_guests: bool = False,
     allow_fused: bool = True,
 ) -> DevicePlan:
     """Choose the fastest plan that is expected to fit in the memory that is free now.
@@ -120,7 +131,7 @@ def plan_training(
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
-        judges_guests: Whether to also reserve main memory for validating the updates of guests.
+        screens_guests: Whether to leave room for a sealer's second copy of the model (see `plan_screening`).
         allow_fused: Whether to use the fused kernels where they work.
 
     Raises:
@@ -140,16 +151,21 @@ def plan_training(
         fused=allow_fused and _can_fuse(config, device, precision),
     )
 
-    # There are two demands. The node needs `node_bytes` of main memory for exchanging updates, and perhaps for judging
-    # them. Training needs `training_bytes` on the device, which is main memory too, except on CUDA.
+    # There are two demands. The node needs `node_bytes` of main memory for exchanging updates. Training needs
+    # `training_bytes` on the device, which is main memory too, except on CUDA.
     node_bytes = 0
     if is_worker:
         gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
         node_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
-    if judges_guests:
-        node_bytes += JUDGING_COPIES * WEIGHT_BYTES * layout.num_parameters
+    gpu_screening_bytes = 0
+    if screens_guests:
+        screening = plan_screening(config, train_config, device=device, precision=precision, is_training=True)
+        if screening.device == "cuda":
+            gpu_screening_bytes = screening.estimate_screening_bytes(config, train_config)
+        else:
+            node_bytes += screening.estimate_screening_bytes(config, train_config)
     free_main_bytes = available_memory_bytes()
-    max_training_bytes = _find_max_training_bytes(device, free_main_bytes - node_bytes)
+    max_training_bytes = _find_max_training_bytes(device, free_main_bytes - node_bytes) - gpu_screening_bytes
 
     if micro_batch:  # The user has chosen the micro-batch, so only checkpointing can still save memory.
         return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > max_training_bytes)
@@ -179,6 +195,50 @@ def plan_training(
         f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} tokens at "
         f"a time needs about {needs}.",
         hint=f"{hint} You can also try anyway (--micro-batch 1).",
+    )
+
+
+def plan_screening(
+    config: ModelConfig, train_config: TrainConfig, *, device: str, precision: str, is_training: bool
+) -> DevicePlan:
+    """Choose the fastest plan with which a sealer can compute a gradient on its own copy of the model.
+
+    Args:
+        is_training: Whether a trainer in this process uses the device too. `plan_training` has the other arguments.
+
+    Raises:
+        SpikemeshError: The machine lacks the device, or the device lacks the precision.
+        InsufficientMemory: Even one sequence at a time does not fit.
+    """
+    layout = config.layout
+    device = select_device(device, layout)
+    if device == "mps" and is_training:  # Two threads cannot use an Apple GPU at the same time.
+        device = "cpu"
+        precision = "auto"
+    precision = select_precision(precision, device, layout)
+    micro_batch = train_config.count_screening_sequences(on_cpu=device == "cpu")
+    if device == "cpu":
+        micro_batch = min(micro_batch, max(1, CPU_SCREENING_PASS_TOKENS // train_config.seq_len))
+    fused = _can_fuse(config, device, precision)
+    largest = DevicePlan(device=device, precision=precision, micro_batch=micro_batch, fused=fused)
+
+    if device == "cuda" and is_training:  # The free memory changes within each of the trainer's steps.
+        max_bytes = USABLE_FRACTION * torch.cuda.mem_get_info()[1]
+    else:
+        max_bytes = _find_max_training_bytes(device, int(USABLE_FRACTION * available_memory_bytes()))
+    if is_training:
+        max_bytes *= SHARED_SCREENING_FRACTION
+    for candidate in iter_candidates(largest):
+        needed_bytes = candidate.estimate_screening_bytes(config, train_config)
+        if needed_bytes <= max_bytes:
+            return candidate
+    hint = "Close other programs, or choose another device (--device)."
+    if is_training:
+        hint = "Start this node without training (--no-train), so that it can use the whole device for screening."
+    raise InsufficientMemory(
+        f"a sealer of this public run needs about {format_bytes(needed_bytes)} of memory on its device ({device}) to "
+        f"screen guests' updates, but only {format_bytes(int(max_bytes))} is available for that.",
+        hint=hint,
     )
 
 

@@ -119,8 +119,7 @@ def estimate_device_bytes(
     """
     layout = config.layout
     num_bytes = DEVICE_BYTES_PER_PARAMETER * layout.num_parameters
-    num_bytes += estimate_moment_bytes(layout, train_config.moment_bits)
-    num_bytes += count_carried_state_bytes(config, train_config)
+    num_bytes += estimate_optimizer_bytes(config, train_config)
     if half and (fused or not checkpointing):
         num_bytes += 2 * layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
     value_bytes = 2 if half else 4
@@ -129,6 +128,12 @@ def estimate_device_bytes(
     else:
         sequence_bytes = _estimate_sequence_bytes(config, train_config, on_cpu, value_bytes, checkpointing)
     return num_bytes + micro_batch * sequence_bytes
+
+
+def estimate_optimizer_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
+    """Return the part of `estimate_device_bytes` that is kept between steps. A single gradient does not need it."""
+    moment_bytes = estimate_moment_bytes(config.layout, train_config.moment_bits)
+    return moment_bytes + count_carried_state_bytes(config, train_config)
 
 
 def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes: int, checkpointing: bool) -> int:

@@ -38,9 +38,10 @@ from spikemesh.lm.train.data_parallel import DataParallelRunner
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
+from spikemesh.lm.train.param_groups import list_lr_multipliers
 from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from spikemesh.swarm.codec import Tensors
-from spikemesh.utils.coordinates import LrMultiplier, Vector
+from spikemesh.utils.coordinates import Vector
 
 MIN_FLOOR_TOPK = 0.25
 """The fraction of the weights that an update must send for `AdamW.floor_head_moments` to be used.
@@ -133,12 +134,11 @@ class Trainer(LocalModel):
         if in_background:
             mirror = Mirror(DeviceWeights(self.model), {}, initial_weights)
             mirror.overwrite_model()
-        multipliers = self._optimizer.lr_multipliers
         outer = OuterOptimizer(
             weights if mirror is None else mirror.values,
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
-            lr_multipliers=[LrMultiplier(weights.spans[name], factor) for name, factor in multipliers.items()],
+            lr_multipliers=list_lr_multipliers(config, train_config),
             merged=initial_weights,
             scratch_folder=scratch_folder,
         )

@@ -1,0 +1,102 @@
+"""Build the `PoolingModel` with which a sealer screens its guests' updates to the spiking model.
+
+Every node of a public run gets one, because the admin can make it a sealer at any time. It imports torch and opens its
+text only on first use, so that it costs other nodes nothing.
+
+Shape letters: S is the number of sequences in a sample, and L is their length.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.step import compute_update_weight
+from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
+from spikemesh.lm.evaluator import open_eval_text
+from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.presets import Preset
+from spikemesh.lm.train.config import TrainConfig
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.pooling.model import PoolingModel
+
+if TYPE_CHECKING:
+    from spikemesh.lm.tokenizer.bpe import Tokens
+    from spikemesh.lm.train.screening import Screener
+
+
+def build_pooling_model(
+    preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig | None = None
+) -> PoolingModel:
+    """Return the functions with which a sealer screens updates. This needs neither a node nor a run.
+
+    Args:
+        preset: The configs of the model, its training and its updates.
+        draw_sequences: Takes S and L + 1, and returns new tokens [S, L + 1] on each call. `RandomText` has such a
+            method. The model and the device decide S (see `TrainConfig.count_screening_sequences`).
+        options: The node's options, which choose the device. The default is the CPU of a node that does not train.
+    """
+    from spikemesh.lm.train.param_groups import list_lr_multipliers
+
+    options = options or NodeConfig(device="cpu", train=False)
+    get_screener = cache(partial(_make_screener, preset, draw_sequences, options))
+    return PoolingModel(
+        compute_gradient=lambda theta: get_screener().compute_gradient(theta),
+        compare_losses=lambda before, after: get_screener().compare_losses(before, after),
+        compute_weight=partial(compute_update_weight, preset.outer.topk_fraction),
+        topk_fraction=preset.outer.topk_fraction,
+        lr_multipliers=list_lr_multipliers(preset.model, preset.train),
+    )
+
+
+def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) -> PoolingModel:
+    """Return the `PoolingModel` of a node with the options `config`.
+
+    Args:
+        is_sealer: Whether to check now that screening can work, and not only when the first guest submits an update.
+
+    Raises:
+        InvalidData: If the run's model is not one that this version of spikemesh can build.
+        SpikemeshError: If a sealer lacks torch, usable text, its device or enough memory.
+    """
+    train_config = TrainConfig.from_dict(genesis.train)
+    preset = Preset(read_model_config(genesis), train_config, OuterConfig.from_dict(genesis.outer))
+    get_text = cache(partial(open_eval_text, genesis, config))
+
+    def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:
+        try:
+            return get_text().draw_sequences(preset.model.tokenizer, num_sequences, num_tokens)
+        except DataUnavailable:
+            raise
+        except DataError as error:
+            problem = "this run is public, so this node needs text on which to screen guests' updates"
+            hint = join_sentences(error.hint, "Pass such text (--eval-data).")
+            raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
+
+    if is_sealer:
+        with contextlib.suppress(DataUnavailable):  # An outage must not end the node, which tries again for each batch.
+            draw_sequences(1, 1)
+        _make_screener(preset, draw_sequences, config)
+    return build_pooling_model(preset, draw_sequences, config)
+
+
+def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig) -> Screener:
+    """Choose the device and the size of a sample. This does not allocate the model yet."""
+    require_extras("train", what="screening guests' updates, which a sealer of a public run does,")
+    import torch
+
+    from spikemesh.lm.train.device import plan_screening
+    from spikemesh.lm.train.screening import Screener
+
+    if options.threads:  # A trainer in this process sets the same number.
+        torch.set_num_threads(min(options.threads, os.cpu_count() or 1))
+    plan = plan_screening(
+        preset.model, preset.train, device=options.device, precision=options.precision, is_training=options.train
+    )
+    num_sequences = preset.train.count_screening_sequences(on_cpu=plan.device == "cpu")
+    return Screener(preset.model, plan, partial(draw_sequences, num_sequences, preset.train.seq_len + 1))
