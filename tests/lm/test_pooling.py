@@ -32,7 +32,7 @@ from spikemesh.utils.coordinates import Vector
 from tests.hang import HANG_S
 
 TINY = load_preset("tiny")
-TEXT = np.frombuffer(Path(np.lib.format.__file__).with_name("_npyio_impl.py").read_bytes(), np.uint8)
+TEXT = np.frombuffer(Path(subprocess.__file__).read_bytes(), np.uint8)
 
 
 class Samples:
@@ -50,7 +50,7 @@ class Samples:
 
 @pytest.fixture(scope="module")
 def theta() -> Vector:
-    return ParameterVector(initialize(TINY.model, TEXT))[:]
+    return ParameterVector(initialize(TINY.model, Samples()(8, 64), seed=0))[:]
 
 
 def write_rows(path: Path, rows: range) -> Path:

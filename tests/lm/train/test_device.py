@@ -31,7 +31,13 @@ class Machine:
     has_triton: bool = False
     has_cpu_bf16: bool = False
 
-    def plan(self, preset: str = "1b", batch_size: int = 8, choose: Callable[..., DevicePlan] = plan_training, **options: object) -> DevicePlan:
+    def plan(
+        self,
+        preset: str = "1b",
+        batch_size: int = 8,
+        choose: Callable[..., DevicePlan] = plan_training,
+        **options: object,
+    ) -> DevicePlan:
         config, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": 512})
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
