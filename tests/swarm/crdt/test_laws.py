@@ -138,7 +138,9 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         assert records.num_visible == len(visible)
         assert records.counts == Counter(key for body in visible for key in body.counts)
         for key in records.counts:
-            assert records.get_latest(key).seq == max(body.seq for body in visible if body.worker == key)
+            seqs = [body.seq for body in visible if key in body.counts]
+            # A guest's latest update is the last in the log, which has its newest reputation.
+            assert records.get_latest(key).seq == (seqs[-1] if key in records.guests else max(seqs))
         assert records.rank >= old.records.rank or isinstance(item, Decision)
         assert get_visible(old.records) == old_visible
         assert old.accumulator.chunks[0].values.tobytes() == old_values

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.swarm.codec import compute_run_id, pages
@@ -17,14 +16,13 @@ from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync import repair
 from tests.support.sim.disk import MemoryBlobs, MemoryStore
-from tests.support.sim.fixtures import GENESIS, THETA0
+from tests.support.sim.fixtures import THETA0
+from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from tests.swarm.ledger.long_history import make_pairs, seal_pairs
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
-from tests.swarm.sync.bucket_run import ACCEPT_ALL
 
 pytestmark = pytest.mark.long
 
-PUBLIC_GENESIS = replace(GENESIS, max_guest_workers=1)
 RUN_ID = compute_run_id(PUBLIC_GENESIS)
 FEW_PAGES = 8
 MANY_PAGES = 32
@@ -90,6 +88,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path) -> Costs:
     costs: Costs = {}
+    toy = QuadraticModel()
 
     def end_step(name: str) -> None:
         costs[name] = counts.copy()
@@ -99,7 +98,7 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         for number in range(3):
             mesh.disks[f"node-{number}"] = copy_store(store)
         counts.clear()
-        sealer = await mesh.join(0, is_connected=False, validation=ACCEPT_ALL)
+        sealer = await mesh.join(0, is_connected=False, pooling=toy.pooling)
         end_step("start")
         await mesh.clock.sleep(0.0)
         await mesh.connect(0)
@@ -112,10 +111,11 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         await worker.run()
         await mesh.wait_until_equal(sealer, member, guest)
         end_step("rounds")
-        await mesh.make_worker(2, folder, 4)[0].run()
+        await SimulatedGuest(guest, toy).submit()
+        await mesh.clock.sleep(60.0)
         await mesh.wait_until_equal(sealer, member, guest)
         assert sealer.ledger.records.counts[guest.id]
-        end_step("verdict")
+        end_step("pool")
         await mesh.seal()
         end_step("seal")
         await mesh.wait_until_equal(sealer, member, guest)

@@ -175,7 +175,7 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
         assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
         guest.wait(HANG_S)
     (entry,) = admin.log()
-    assert (entry.is_guest, entry.loss_source, entry.worker) == (True, "sealer", guest.statistics().id)
+    assert ([work.key for work in entry.guests], entry.loss_source) == ([guest.statistics().id], "sealer")
     assert [member.role for member in admin.members().members] == ["guest", "sealer"]
 
     ticket = admin.invite("alice")

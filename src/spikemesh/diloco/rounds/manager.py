@@ -271,7 +271,8 @@ class RoundManager:
         node = self._node
         num_members = sum(peer.is_training for peer in node.find_members())
         num_guests = 0
-        if node.role == "guest":  # Anybody can claim to train, so only a guest lets that lower its weight.
+        # Anybody can claim to train, so that lowers only the weight of a guest, and only in its first round.
+        if node.role == "guest" and self._round_starts[0] is self._round_starts[1]:
             num_guests = sum(peer.is_training for peer in node.peers.reachable()) - num_members
         guests = classify_guests(self._ledger.records)
         return estimate_participation(

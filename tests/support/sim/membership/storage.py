@@ -49,7 +49,7 @@ def check_index_and_tallies(ledger: Ledger) -> None:
         expect(position in history.find_id(record.id), "the index lacks an update")
         expect(position in history.find_delta(record.body.delta_hash), "the index lacks a delta")
 
-    counts = Counter(record.body.worker for record in view.log if record.id in view.counting)
+    counts = Counter(key for record in view.log if record.id in view.counting for key in record.body.counts)
     expect(ledger.records.counts == counts, "the tallies differ from the history")
     pages = (history.get_page(number) for number in range(len(ledger.manifest.body.pages)))
     sizes = ({record.body.delta_hash: record.body.delta_bytes for record in page} for page in pages)
