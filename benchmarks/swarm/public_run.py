@@ -2,6 +2,8 @@
 
 The parts are:
 
+- traffic: a guest's traffic per day with `10b`, from the sizes of encoded updates and pools.
+- sealer: the share of a T4 sealer's time in that swarm, and its main memory.
 """
 
 from __future__ import annotations
@@ -11,8 +13,12 @@ from collections.abc import Callable
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
+from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
 
-PARTS: dict[str, Callable[[Report], None]] = {}
+PARTS: dict[str, Callable[[Report], None]] = {
+    "traffic": measure_traffic,
+    "sealer": measure_sealer,
+}
 """Each part is a function of a module in `public_run_parts`, and has a line in the docstring above.
 
 A part that caches its runs finds the option `--rerun` in `report.arguments.rerun`.

@@ -74,8 +74,8 @@ def create(
             when no node is running.
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
             `"none"`, or URLs separated by commas. Tickets pass them on.
-        public: Whether guests (workers without an invite) may train too. Your node tests their updates first.
-        eval_data: Private text on which your node judges updates. The default is the held-out part of its dataset.
+        public: Whether guests (workers without an invite) may train too. Sealers screen and pool their updates.
+        eval_data: Private text on which your node measures updates. The default is random parts of its dataset.
 
     Returns:
         A handle to the new run, with no node running.

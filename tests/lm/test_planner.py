@@ -17,8 +17,9 @@ from benchmarks.model.support.gpu_counter import extrapolate_costs
 from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
-from spikemesh.lm.planner import PROTOCOL_OVERHEAD, RunPlan, Scenario, plan_run
+from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
+from spikemesh.run.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS

@@ -15,7 +15,7 @@ Training it in a run:
     model_functions: What a node needs from the model, even if it does not train.
     evaluator: Opens the text on which updates are measured, and measures the loss for the admin's commands.
     pooling: The gradient and the losses with which a sealer screens its guests' updates.
-    size, planner: Estimate the cost of a model and of a whole run, without building either.
+    size, planner, sealer_plan: Estimate the cost of a model, of a whole run and of its sealers, without building any.
 
 Using a trained model:
     loading: Reads a model from a file or a run's folder.

@@ -5,6 +5,9 @@ accumulator, its integer sum of all updates. A node's traffic and merge time per
 workers, while its training time hardly does. The three work in parallel, so the slowest sets the length of a round.
 All workers are assumed to be alike and always online.
 
+In a public run the workers are guests, and nodes download and merge the sealers' pools instead of single updates. That
+traffic has a fixed limit, whatever the number of guests. `sealer_plan` estimates the sealers' side.
+
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
 
@@ -18,7 +21,7 @@ import json
 import math
 from dataclasses import replace
 from importlib.resources import files
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -26,17 +29,15 @@ import numpy as np
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.sealer_plan import SealerPlan, count_needed_sealers, plan_sealer
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.validation import SCORING_BYTES_PER_PARAMETER
-from spikemesh.run.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
+from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 DAY_S = 86_400
-
-PROTOCOL_OVERHEAD = 0.1
-"""Packet headers, records and repeated downloads, as a fraction of the payload."""
 
 PASS_S_PER_PARAMETER = 25e-9
 MERGE_S_PER_VALUE = 10e-9
@@ -77,6 +78,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         bytes_per_token: The mean size of a token in the text. None assumes English prose.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
+        is_public: Whether the workers are guests, whose updates the sealers pool.
+        num_sealers: The number of sealers of a public run. None takes the fewest that keep up.
+        sealer_mbit: Like `mbit`, for the sealers. None uses `mbit`.
     """
 
     num_workers: int
@@ -86,6 +90,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     bytes_per_token: float | None = None
     keep_gb: float
     restore_gb: float = 0.0
+    is_public: bool = False
+    num_sealers: int | None = None
+    sealer_mbit: float | None = None
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -115,7 +122,7 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     round_s: float
     """The time of the bottleneck. If that is not training, workers must slow down to it, or they fall behind."""
     max_workers: dict[Resource, int]
-    """The largest swarm with which the network, and one core that merges, keep up with training."""
+    """The largest swarm with which the network, and one core that merges, keep up with training. Empty if public."""
     join_s: float
     """The time that a node needs to catch up if it joins at the end of the run."""
     sealers_away_s: float
@@ -140,7 +147,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     restore_bytes: int
     """The part of both that a full set of restore points takes."""
     traffic_bytes: int
-    """The updates that a node downloads per round. On average it uploads as much, because its peers download too."""
+    """The updates or pools that a node downloads per round. On average it relays as much to its peers."""
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
     scoring_bytes: int
@@ -158,11 +165,35 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
     timing: Timing | None
     """None if the scenario gives no training speed, and the package has no estimate for this model."""
+    sealers: SealerPlan | None
+    """The costs of each sealer of a public run."""
+    num_needed_sealers: int | None
+    """The fewest sealers that keep up with a public run. None if no number does, or if the run is private."""
     inputs: tuple[Input, ...]
 
 
+class _Exchange(NamedTuple):
+    """What the nodes of a run exchange in one round.
+
+    Attributes:
+        footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one pool.
+        num_published: The number of these in the whole run.
+        num_received: The number that one worker downloads.
+        submitted_bytes: What a guest uploads to its sealer.
+    """
+
+    footprint: Footprint
+    num_published: float
+    num_received: float
+    submitted_bytes: int = 0
+
+
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
-    """Estimate the costs of training `preset` with the workers of `scenario`."""
+    """Estimate the costs of training `preset` with the workers of `scenario`.
+
+    Raises:
+        ValueError: If the run is public, and the training speed is unknown.
+    """
     footprint = estimate_footprint(preset)
     config = preset.train
     num_workers = scenario.num_workers
@@ -173,26 +204,43 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_rounds = math.ceil(num_updates / num_workers)
     text_bytes = round(config.budget_tokens * token_size.value)
 
+    speed = _find_speed(preset, scenario)
+    exchange = _Exchange(footprint, num_workers, num_workers - 1)
+    sealers = None
+    num_needed_sealers = None
+    if scenario.is_public:
+        if speed is None:
+            raise ValueError("sealers publish by time, so the plan of a public run needs a worker's speed")
+        mbit = scenario.sealer_mbit or scenario.mbit
+        guest_speed = round_tokens / _estimate_training_s(footprint.num_parameters, round_tokens / speed.value, 0)
+        num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=guest_speed, mbit=mbit)
+        num_sealers = scenario.num_sealers or num_needed_sealers or 1
+        sealers = plan_sealer(preset, num_sealers, num_guests=num_workers, tokens_per_s=guest_speed, mbit=mbit)
+        num_pools = num_workers / sealers.batch_updates
+        pool = replace(footprint, topk_fraction=sealers.pool_fraction)
+        exchange = _Exchange(pool, num_pools, num_pools, submitted_bytes=footprint.update_bytes)
+    published = exchange.footprint
+    num_published = num_updates * exchange.num_published / num_workers
+
     # A node forwards about as many updates as it receives. Only its download also includes the dataset.
     dataset = scenario.dataset
-    traffic_bytes = round((num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD))
+    traffic_bytes = round(exchange.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
     data_traffic_bytes = 0
     if dataset is not None:
         download_bytes = dataset.estimate_download_bytes(num_rounds * round_tokens * token_size.value)
         data_traffic_bytes = round(download_bytes / num_rounds * (1 + PROTOCOL_OVERHEAD))
 
     # Besides the initial weights, a new node needs the sum of the sealed updates, and each of the unsealed ones.
-    unsealed_bytes = min(_estimate_unsealed_bytes(footprint), num_updates * footprint.update_bytes)
-    backlog_bytes = footprint.estimate_snapshot_bytes(num_updates) + unsealed_bytes
+    unsealed_bytes = min(_estimate_unsealed_bytes(published), round(num_published * published.update_bytes))
+    backlog_bytes = published.estimate_snapshot_bytes(num_published) + unsealed_bytes
 
     inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, footprint))
     timing = None
-    speed = _find_speed(preset, scenario)
     if speed is not None:
         inputs = (speed, *inputs)
         timing = _estimate_timing(
             scenario,
-            footprint,
+            exchange,
             steps_s=round_tokens / speed.value,
             round_tokens=round_tokens,
             bytes_per_token=token_size.value,
@@ -203,12 +251,12 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
 
     restore_bytes = footprint.estimate_restore_bytes(num_updates, scenario.restore_gb)
     cache_bytes = 0 if dataset is None else dataset.cache_bytes
-    follower = replace(footprint, state_bytes=None)
+    follower = replace(published, state_bytes=None)
     return RunPlan(
         scenario=scenario,
         size=estimate_size(preset),
-        disk_bytes=footprint.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes + cache_bytes,
-        follower_disk_bytes=follower.estimate_folder_bytes(num_updates, keep_gb=keep_gb) + restore_bytes,
+        disk_bytes=published.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes + cache_bytes,
+        follower_disk_bytes=follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes,
         restore_bytes=restore_bytes,
         traffic_bytes=traffic_bytes,
         data_traffic_bytes=data_traffic_bytes,
@@ -220,6 +268,8 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         text_bytes=text_bytes,
         repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
         timing=timing,
+        sealers=sealers,
+        num_needed_sealers=num_needed_sealers,
         inputs=inputs,
     )
 
@@ -251,7 +301,7 @@ def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:
 
 def _estimate_timing(
     scenario: Scenario,
-    footprint: Footprint,
+    exchange: _Exchange,
     *,
     steps_s: float,
     round_tokens: int,
@@ -262,6 +312,7 @@ def _estimate_timing(
 ) -> Timing:
     """Estimate the durations of a run in which a worker's steps of one round take `steps_s` for `round_tokens`."""
     num_workers = scenario.num_workers
+    footprint = exchange.footprint
     num_parameters = footprint.num_parameters
     link_bytes_per_s = scenario.mbit * 1e6 / 8
     payload_bytes_per_s = link_bytes_per_s / (1 + PROTOCOL_OVERHEAD)
@@ -270,18 +321,26 @@ def _estimate_timing(
     # One update's cost. Merges are counted in full batches, because updates queue up once merging is slow.
     download_s = footprint.update_bytes / payload_bytes_per_s
     merge_s = num_parameters * (PASS_S_PER_PARAMETER / MERGE_BATCH + MERGE_S_PER_VALUE * footprint.topk_fraction)
-    upload_s = (num_workers - 1) * download_s
+    relaying_s = exchange.num_received * download_s
+    upload_s = relaying_s + exchange.submitted_bytes / payload_bytes_per_s
     busy_s: dict[Resource, float] = {
-        "training": _estimate_training_s(num_parameters, steps_s, num_workers),
-        "network": upload_s + data_s,
-        "merging": num_workers * MERGES_PER_UPDATE * merge_s,
+        "training": _estimate_training_s(num_parameters, steps_s, exchange.num_received),
+        "network": max(relaying_s + data_s, upload_s),
+        "merging": exchange.num_published * MERGES_PER_UPDATE * merge_s,
     }
     bottleneck = max(busy_s, key=busy_s.__getitem__)
     round_s = busy_s[bottleneck]
-    large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
+    max_workers: dict[Resource, int] = {}
+    if scenario.is_public:
+        # Sealers publish by time, so slower training would not help a guest that cannot keep up with the pools.
+        round_s = busy_s["training"]
+    else:
+        large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
+        max_workers["network"] = 1 + math.floor(max(0, large_swarm_round_s - data_s) / download_s)
+        max_workers["merging"] = math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s))
 
     # A node that is catching up also downloads all new updates, so only the rest of its connection serves the backlog.
-    free_share = 1 - num_workers * download_s / round_s
+    free_share = 1 - exchange.num_published * download_s / round_s
     catch_up_s = backlog_bytes / (free_share * payload_bytes_per_s) if free_share > 0 else math.inf
 
     # Nodes may delete only sealed updates. Without a sealer, workers pause once the disk budget is full.
@@ -295,14 +354,11 @@ def _estimate_timing(
         busy_s=busy_s,
         bottleneck=bottleneck,
         round_s=round_s,
-        max_workers={
-            "network": 1 + math.floor(max(0, large_swarm_round_s - data_s) / download_s),
-            "merging": math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s)),
-        },
+        max_workers=max_workers,
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
-        sealers_away_s=num_fitting_updates / num_workers * round_s,
+        sealers_away_s=num_fitting_updates / exchange.num_published * round_s,
         duration_s=num_rounds * round_s,
-        download_bytes_per_day=round(busy_s["network"] / round_s * link_bytes_per_s * DAY_S),
+        download_bytes_per_day=round((relaying_s + data_s) / round_s * link_bytes_per_s * DAY_S),
         upload_bytes_per_day=round(upload_s / round_s * link_bytes_per_s * DAY_S),
     )
 
@@ -312,9 +368,9 @@ def _estimate_unsealed_bytes(footprint: Footprint) -> int:
     return min(SEAL_DELTAS * max_delta_bytes(footprint.num_parameters), SEAL_RECORDS * footprint.update_bytes)
 
 
-def _estimate_training_s(num_parameters: int, steps_s: float, num_workers: float) -> float:
+def _estimate_training_s(num_parameters: int, steps_s: float, num_received: float) -> float:
     """Add the waits for publishing and for applying the others' updates to the time of one round's steps."""
-    num_rebases = min(num_workers - 1, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
+    num_rebases = min(num_received, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
     copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
     return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
@@ -333,7 +389,7 @@ def _list_other_inputs(scenario: Scenario, footprint: Footprint) -> tuple[Input,
     per_parameter = "ns per parameter"
     return (
         Input("connection", scenario.mbit, "Mbit/s", "assumed", "in both directions, always online"),
-        Input("update size", footprint.update_bytes / 1e6, "MB", "measured", "by encoding a random sample"),
+        Input("update size", footprint.update_bytes / 1e6, "MB", "estimated", "for changes to random parameters"),
         Input("protocol overhead", 100 * PROTOCOL_OVERHEAD, "%", "assumed", "on top of all downloads"),
         Input(
             "accumulator pass", 1e9 * PASS_S_PER_PARAMETER, per_parameter, "assumed", f"for up to {MERGE_BATCH} updates"

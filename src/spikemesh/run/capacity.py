@@ -7,6 +7,7 @@ At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + 2 * training state + updates within the disk budget
 
+A sealer of a public run also has temporary files for pooling its guests' updates, which `check_pooling` adds.
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
 `python -m benchmarks ten_billion`.
@@ -18,13 +19,11 @@ import math
 import shutil
 import sys
 from dataclasses import dataclass
-from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
-import numpy as np
 from msgspec import Meta
 
 from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
@@ -32,10 +31,11 @@ from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, max_delta_bytes
+from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from spikemesh.swarm.pooling.limits import MAX_BATCH_UPDATES, compute_pool_fraction, estimate_delta_bytes
+from spikemesh.swarm.pooling.remainder import REMAINDER_BYTES
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -53,8 +53,13 @@ WORKER_LIVE_COPIES = 3
 """The live accumulator before and after a merge. A worker also keeps the one that its weights are based on."""
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
+POOLING_COPIES = 2
+"""While a sealer closes a batch of guests' updates, it collects the next batch, and has its old and new remainder."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
+
+PROTOCOL_OVERHEAD = 0.1
+"""Packet headers, records and repeated downloads, as a fraction of the payload."""
 
 FOLLOWER_PROCESS_BYTES = 80_000_000
 """The memory of a node that does not train, with no model."""
@@ -68,8 +73,6 @@ DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
 MAX_COUNTED_FILES = 16_384
 """A node with this many files has evidently found room, and counting a million would delay each start by seconds."""
-SAMPLE_CHUNKS = 16
-"""The number of chunks (fixed-size slices of an update) that are encoded to estimate an update's size."""
 SHORT_RUN_UPDATES = 48
 """The number of updates that a node must have room for in a run without a budget."""
 GROWTH_FACTOR = 100
@@ -97,9 +100,8 @@ class Footprint:
 
     @property
     def update_bytes(self) -> int:
-        """The size of an update that changes random parameters, from encoding a few of its chunks."""
-        size = min(self.num_parameters, SAMPLE_CHUNKS * CHUNK_COORDINATES)
-        return round(_measure_update_bytes(size, self.topk_fraction) * self.num_parameters / size)
+        """The size of an update that changes random parameters."""
+        return estimate_delta_bytes(self.num_parameters, self.topk_fraction)
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `--keep-gb` stores."""
@@ -116,6 +118,12 @@ class Footprint:
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
+    def estimate_pooling_bytes(self, batch_updates: float = MAX_BATCH_UPDATES) -> int:
+        """Estimate the peak size of the temporary files with which a sealer pools batches of this many updates."""
+        pool_bytes = estimate_delta_bytes(self.num_parameters, compute_pool_fraction(self.topk_fraction))
+        copy_bytes = REMAINDER_BYTES * self.num_parameters + batch_updates * self.update_bytes
+        return round(POOLING_COPIES * copy_bytes) + pool_bytes
+
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
         num_copies = SEALED_COPIES + (FOLLOWER_LIVE_COPIES if self.state_bytes is None else WORKER_LIVE_COPIES)
@@ -124,13 +132,6 @@ class Footprint:
         if keep_gb is not None:
             num_bytes += round(min(self.get_budget_bytes(keep_gb), num_updates * self.update_bytes))
         return max(num_bytes, DOWNLOAD_COPIES * self.initial_bytes)
-
-
-@cache
-def _measure_update_bytes(size: int, topk_fraction: float) -> int:
-    indices = np.sort(np.random.default_rng(0).permutation(size)[: math.ceil(topk_fraction * size)])
-    delta = QuantizedDelta.from_values(np.ones(len(indices), np.float32), indices, size, TOP_K, fixed_point_exponent=0)
-    return len(encode_delta(delta))
 
 
 def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = None) -> int:
@@ -226,6 +227,17 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
             f"in this run, a node that does not train needs about {format_bytes(needed_bytes)} of memory, but only "
             f"{format_bytes(available_bytes)} is available. Close other programs."
         )
+
+
+def check_pooling(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
+    """Return a warning if the disk of a public run's sealer could not also hold full batches of guests' updates."""
+    footprint = Footprint(genesis.num_coordinates, _read_update_settings(genesis).topk_fraction)
+    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_pooling_bytes()
+    usable_bytes = _get_usable_bytes(folder)
+    if needed_bytes <= usable_bytes:
+        return None
+    text = _describe_shortage("warning: with many guests, this sealer needs", needed_bytes, folder, usable_bytes)
+    return Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=needed_bytes, usable_bytes=usable_bytes)
 
 
 def _check_disk(folder: Path, footprint: Footprint, *, num_updates: int, config: NodeConfig) -> None:

@@ -27,6 +27,7 @@ import msgspec
 from spikemesh.errors import InvalidData, PeerUnreachable, StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
+from spikemesh.run.capacity import check_pooling
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.damage import restore_files, save_backups
@@ -148,6 +149,8 @@ async def open_node(
                 pooling = await asyncio.to_thread(_make_pooling_model, model, genesis, config, is_sealer=is_sealer)
                 if is_sealer and pooling is None:
                     events.emit(_describe_missing_pooling())
+                elif is_sealer and (warning := check_pooling(folder.path, genesis, config=config)) is not None:
+                    events.emit(warning)
             make_scorer = model.make_scorer if is_serving else None
             node = Node(
                 identity=identity,

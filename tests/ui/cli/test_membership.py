@@ -99,7 +99,7 @@ def test_public_run_needs_text_to_validate_on(tmp_path: Path, keys: Path, text: 
     assert run(*command)[0] == 8 and not folder.exists() and not keys.exists()
     shutil.copy(text / "csv.py", held_out)
     code, out, _ = run(*command)
-    assert code == 0 and f"validate guests' updates on {held_out}" in out and RunFolder(folder).read_genesis().is_public
+    assert code == 0 and f"screen guests' updates on {held_out}" in out and RunFolder(folder).read_genesis().is_public
     moved = held_out.rename(tmp_path / "moved.py")
     code, _, err = run("join", folder, "--no-train", "--bind", "127.0.0.1:0")
     assert code == 8 and "this run is public" in err and "--eval-data" in err

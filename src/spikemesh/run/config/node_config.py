@@ -67,7 +67,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
     allow_private_addresses: Annotated[bool, Meta(description="true: the run's dataset may be in your network")] = False
     hub_token_for: Annotated[str, Meta(description="Hub dataset for which your Hugging Face token may be used")] = ""
-    eval_data: Annotated[str, Meta(description="private text for judging updates; default: the held-out data")] = ""
+    eval_data: Annotated[str, Meta(description="private text for screening updates; default: the dataset")] = ""
     seed: Annotated[Seed | None, Meta(description="seed for the batch order; default: from the node's key")] = None
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0

@@ -15,7 +15,7 @@ from spikemesh.errors import InvalidData, StoreError, TransportError
 from spikemesh.swarm.codec import MAX_OUTCOMES, Outcome, Receipt, Rejection, SubmissionState, max_delta_bytes
 from spikemesh.swarm.crdt import PoolEntry, RecordSet, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
-from spikemesh.swarm.pooling.limits import MAX_ESTABLISHED_UPDATES
+from spikemesh.swarm.pooling.limits import MAX_BATCH_UPDATES, MAX_ESTABLISHED_UPDATES
 from spikemesh.swarm.roles.guest_log import GuestLog
 from spikemesh.swarm.roles.guest_places import NewKeyPlaces
 from spikemesh.swarm.sync.backend import NodeContext
@@ -23,9 +23,6 @@ from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.utils.coordinates import count_chunks
 from spikemesh.utils.files.scratch import Blob, Scratch
-
-MAX_BATCH_UPDATES = 2 * MAX_POOL_ENTRIES
-"""Once a batch has this many updates, it takes only the first of each further key. That bounds its disk space."""
 
 MAX_ESTABLISHED_DOWNLOADS = 12
 MAX_NEW_DOWNLOADS = 4

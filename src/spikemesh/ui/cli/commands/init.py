@@ -102,8 +102,8 @@ def init(
         bool,
         typer.Option(
             "--public",
-            help="Let anybody contribute as a guest. A guest's update counts once your node has validated it on "
-            "held-out text. Without this flag, only people with an invite can contribute.",
+            help="Let anybody contribute as a guest. Your node screens their updates, and publishes their sum. "
+            "Without this flag, only people with an invite can contribute.",
         ),
     ] = False,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
@@ -229,8 +229,9 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")
     if request.public:
-        text = saved.eval_data or f"the held-out part of {saved.data or dataset.name or 'the standard library'}"
-        print(f"the run is public. Your node will validate guests' updates on {escape_name(text)} (see --eval-data)")
+        text = saved.eval_data or f"random parts of {saved.data or dataset.name or 'the standard library'}"
+        print(f"the run is public. Your node will screen guests' updates on {escape_name(text)} (see --eval-data)")
+        print("to see how many sealers it needs: spikemesh plan --public --preset PRESET --workers GUESTS")
     data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
     if request.buckets:

@@ -1,6 +1,6 @@
 """`spikemesh plan`: estimate what a run asks of each worker, and how long it takes.
 
-`lm.planner` computes all numbers. This module prints them in four sections, each from a function that yields (label,
+`lm.planner` computes all numbers. This module prints them in sections, each from a function that yields (label,
 text) rows. The `follower_` sizes are for a node that does not train. A *restore point* is an older merged model that a
 node keeps on disk.
 """
@@ -36,6 +36,15 @@ def plan(
     preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
     workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
+    public: Annotated[
+        bool, typer.Option("--public", help="Plan a public run, whose workers are guests. Sealers pool their updates.")
+    ] = False,
+    sealers: Annotated[
+        int | None, typer.Option(min=1, max=1000, help="Number of sealers of a public run. Default: as many as needed.")
+    ] = None,
+    sealer_mbit: Annotated[
+        float | None, _number_option(help="Speed of a sealer's connection in Mbit/s. Default: that of a worker.")
+    ] = None,
     mbit: Annotated[
         float,
         _number_option(help="Speed of a worker's connection in Mbit/s. Give the slower direction, usually upload."),
@@ -96,6 +105,7 @@ def plan(
     Examples:
       spikemesh plan --preset 25m
       spikemesh plan --preset 10b --workers 200 --mbit 50 --tokens 25B --data-gb 500
+      spikemesh plan --preset 10b --workers 200 --public --sealers 3
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
@@ -107,6 +117,8 @@ def plan(
         overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
         configs = load_preset(preset, overrides=overrides)
+    if not public and (sealers or sealer_mbit):
+        raise typer.BadParameter("it applies only to a public run (--public)", param_hint="--sealers or --sealer-mbit")
     scenario = Scenario(
         num_workers=workers,
         mbit=mbit,
@@ -115,16 +127,21 @@ def plan(
         bytes_per_token=bytes_per_token,
         keep_gb=keep_gb,
         restore_gb=restore_gb,
+        is_public=public,
+        num_sealers=sealers,
+        sealer_mbit=sealer_mbit,
     )
-    result = plan_run(configs, scenario)
+    with usage_errors("--tokens-per-s"):
+        result = plan_run(configs, scenario)
     if as_json:
         print_json({"preset": preset, **msgspec.to_builtins(result)})
         return
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
-    print(f"{escape_name(preset)}: {size}, {format_count(workers, 'worker')} at {mbit:g} Mbit/s")
+    print(f"{escape_name(preset)}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
     sections = {
         "The model": _iter_model_rows,
         "Each node": _iter_node_rows,
+        **({"Each sealer": _iter_sealer_rows} if public else {}),
         "The run": _iter_run_rows,
         "Inputs": _iter_input_rows,
     }
@@ -142,6 +159,9 @@ def plan(
         )
         if assignments:
             print("For PRESET, pass a file with the output of `spikemesh init --show NAME --set ...`.")
+    elif public:
+        for advice in _iter_public_advice(result):
+            print(f"\n{advice}")
     elif timing.bottleneck != "training":
         factor = timing.round_s / timing.busy_s["training"]
         print(
@@ -204,7 +224,10 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "  without updates", f"{format_bytes(size.folder_bytes)} (weights, their sums and the training state)"
     traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(size.update_bytes)
-    yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
+    if plan.sealers is None:
+        yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
+    else:
+        yield "traffic per round", f"{traffic} of pools down, on average as much up, and its own update of {update}"
     if dataset is None:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
     else:
@@ -214,6 +237,40 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         up = format_bytes(plan.timing.upload_bytes_per_day)
         yield "traffic per day", f"{down} down, {up} up"
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
+
+
+def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    sealers = plan.sealers
+    assert sealers is not None
+    needed = plan.num_needed_sealers or "no number is enough"
+    yield "sealers needed", f"{needed} (these figures are for {sealers.num_sealers}, which do not train)"
+    pool = f"{format_bytes(sealers.pool_bytes)} from {sealers.batch_updates:,.0f} updates"
+    yield "pool", f"{pool}, every {format_duration(sealers.interval_s)}"
+    yield "compute", f"{sealers.time_share:.0%} of its time, with one core and a worker's device"
+    down = format_bytes(round(86_400 * sealers.download_bytes_per_s))
+    up = format_bytes(round(86_400 * sealers.upload_bytes_per_s))
+    yield "traffic per day", f"{down} down, {up} up"
+    yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in sealers.loads.items())
+    yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
+    scoring = format_bytes(sealers.host_bytes + plan.scoring_bytes)
+    yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU, {scoring} while it scores the validation set"
+    disk = format_bytes(plan.follower_disk_bytes + sealers.scratch_bytes)
+    yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for pooling"
+
+
+def _iter_public_advice(plan: RunPlan) -> Iterator[str]:
+    assert plan.sealers is not None and plan.timing is not None
+    if plan.timing.bottleneck != "training":
+        yield f"Guests cannot keep up with the pools, because of their {plan.timing.bottleneck}, and will fall behind."
+    if plan.sealers.keeps_up:
+        return
+    problem = "The sealers cannot keep up with the guests, so some updates will be late or lost."
+    if plan.num_needed_sealers is not None:
+        yield f"{problem} Use {format_count(plan.num_needed_sealers, 'sealer')}."
+    elif plan.sealers.loads["batch"] > 1:
+        yield f"{problem} To avoid that, raise train.inner_steps or lower outer.topk_fraction."
+    else:
+        yield f"{problem} Give them faster connections (--sealer-mbit), or raise train.inner_steps."
 
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
@@ -244,5 +301,5 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     for item in plan.inputs:
         yield item.name, f"{item.origin:<10}{item.quantity}, {item.note}"
-    if any(item.origin == "estimated" for item in plan.inputs):
+    if plan.timing is not None and plan.scenario.tokens_per_s is None:
         yield "", "To replace the estimated speed, pass that of `spikemesh doctor --bench` as `--tokens-per-s`."
