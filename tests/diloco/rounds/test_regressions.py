@@ -16,7 +16,8 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
-from tests.support.sim.fixtures import THETA0, make_update
+from tests.support.sim.fixtures import THETA0, make_entry, make_pool_update, make_update, peer_id
+from tests.support.sim.guests import PUBLIC_GENESIS
 from tests.swarm.node.cluster import USER_PAUSE, Cluster, LimitedRounds, run_in_cluster
 
 NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
@@ -112,6 +113,22 @@ def test_cause_follows_from_the_updates_since_the_best(
         assert {name: warning.fields[name] for name in cause} == cause
 
     watch(tmp_path, scenario)
+
+
+def test_cause_names_the_guests_in_pools(tmp_path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        watched = Watched(await cluster.start(ME), tmp_path, BITS_PER_BYTE)
+        ledger = watched.node.ledger
+        watched.measure(2.0)
+        for seq, (guest, num_updates) in enumerate([(BOB, 1), (ADA, 2), (ADA, 3)], 1):
+            entry = make_entry(peer_id(guest), seq, num_updates, name=NAMES[guest])
+            record, delta = make_pool_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
+            ledger.insert([record], {record.body.delta_hash: delta})
+        cause = {"names": ("ada", "bob"), "num_own_updates": 0, "num_lone_updates": 5, "is_seen_by_all": True}
+        fields = watched.measure(3.0).fields
+        assert {name: fields[name] for name in cause} == cause
+
+    run_in_cluster(None, scenario, genesis=PUBLIC_GENESIS)
 
 
 def test_warning_ends_as_soon_as_the_admin_removes_an_update(tmp_path: Path) -> None:

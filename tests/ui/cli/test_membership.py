@@ -8,6 +8,7 @@ import json
 import shutil
 import stat
 import sys
+from collections import Counter
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
 
@@ -24,8 +25,17 @@ from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
 from tests.hang import HANG_S, POLL_S, wait_until
-from tests.run.moderated import LOOPBACK, add_update, assert_no_secrets, create_tiny_run, join_elsewhere, set_options
-from tests.support.sim.fixtures import make_delta
+from tests.run.moderated import (
+    LOOPBACK,
+    add_update,
+    assert_no_secrets,
+    create_tiny_run,
+    join_elsewhere,
+    make_noise,
+    open_stopped_ledger,
+    set_options,
+)
+from tests.support.sim.fixtures import make_delta, make_entry, make_pool_update, peer_id
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
@@ -161,6 +171,37 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
     assert run("admin", "budget", folder, "1.5M", "--dry-run")[0] == 0 and read_budget() == 1024
     assert run("admin", "budget", folder, "1.5M")[0] == 0 and read_budget() == 1_500_000
     assert "1.5M" in run("admin", "budget", folder)[1] and "1.5M" in run("status", folder)[1]
+
+
+def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
+    tmp_path: Path, text: Path, run: Run
+) -> None:
+    admin = create_tiny_run(tmp_path / "admin", text, public=True)
+    folder = RunFolder(admin.path)
+    keys = [peer_id(100 + number) for number in range(200)]
+    admin.add_sealer(peer_id(1).hex())
+    for seq, guests in enumerate([keys[:150], keys[100:]], 1):
+        entries = [make_entry(key, seq, name="\x1b[2Jguest", reputation=1.2, is_established=seq == 1) for key in guests]
+        with open_stopped_ledger(folder) as ledger:
+            record, delta = make_pool_update(1, seq, entries, delta=make_noise(folder, 1e-4, seq), run_id=ledger.run_id)
+            assert ledger.insert([record], {record.body.delta_hash: delta})
+
+    def read(command: str, *arguments: str) -> list[str]:
+        code, out, _ = run("admin", command, admin.path, *arguments)
+        assert code == 0 and "\x1b[2J" not in out
+        return out.splitlines()
+
+    standings = Counter(member.standing for member in admin.members().members)
+    assert standings == {None: 2, "established": 100, "no longer established": 50, "new": 50}
+    assert len(read("members")) < 40 and len(read("members", "--all")) > 200
+    assert [len(entry.guests) for entry in admin.log()] == [150, 100] and len(read("log")) == 3
+
+    culprit = keys[0].hex()[:10]
+    preview = read("ban", culprit, "--retract", "--dry-run")
+    assert len(preview) < 40 and any(min(keys[1:150]).hex()[:10] in line for line in preview)
+    outcome = admin.ban(culprit, retract=True)
+    assert {guest.key for guest in outcome.removed_guests} == {key.hex() for key in keys[:150]}
+    assert sum(member.num_tokens for member in admin.members().members) == outcome.num_tokens == 100
 
 
 def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run) -> None:

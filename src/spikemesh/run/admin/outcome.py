@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 
 from spikemesh.swarm.crdt import Record, RecordSet, Update
-from spikemesh.swarm.crdt.contributors import add_up_credit
+from spikemesh.swarm.crdt.credit import add_up_credit
 
 Risk = Literal["outdated", "unseen members", "later training", "pooled work"]
 

@@ -24,7 +24,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
-from spikemesh.swarm.crdt.contributors import MAX_ACTIVE_UPDATES, Credit, add_up_credit, find_active_workers
+from spikemesh.swarm.crdt.credit import MAX_ACTIVE_UPDATES, Credit, add_up_credit, find_active_workers
 from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, PoolEntry, Record, Update

@@ -9,7 +9,6 @@ founder's folder stands for all of them.
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -22,7 +21,6 @@ from spikemesh.lm.train import bigram_loss, held_out_loss
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.swarm.crdt.contributors import add_up_credit
 from spikemesh.ui.demo.baselines import Baselines
 from spikemesh.ui.demo.swarm import FOUNDER, KILLED, LATE, NAMES
 from spikemesh.ui.display.formatting import format_bpb, format_compact, format_percent
@@ -82,9 +80,9 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     nodes = {name: node for name in NAMES if (node := RunFolder(folder / name).read_statistics())}
     if len(nodes) < len(NAMES) or len({node.digest for node in nodes.values()}) > 1:
         raise SpikemeshError(f"the workers did not all stop with the same digest. See the logs in {folder}.")
-    records = list(read_records(folder / FOUNDER))
-    credit = add_up_credit(record.body for record in records)
-    tokens = Counter({key.hex(): total.num_tokens for key, total in credit.items()})
+    record_set = read_records(folder / FOUNDER)
+    records = list(record_set)
+    tokens = {node.id: record_set.count_credit(bytes.fromhex(node.id)).num_tokens for node in nodes.values()}
     update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
     model = load_model_file(folder / FOUNDER)
