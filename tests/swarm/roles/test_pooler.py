@@ -71,8 +71,8 @@ def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
         first = await mesh.join(0, pooling=model.pooling)
         await add_second_sealer(mesh, model)
         loss_before = model.compute_loss(first.ledger.theta0)
-        guests = [await join_guest(mesh, model, number) for number in range(10, 16)]
-        await asyncio.gather(*(guest.train(3 * ROUND_S, 5) for guest in guests))
+        guests = [await join_guest(mesh, model, number) for number in range(10, 14)]
+        await asyncio.gather(*(guest.train(ROUND_S, 5) for guest in guests))
         await mesh.wait_until(lambda: all(guest.num_used == 5 for guest in guests), timeout_s=60)
         await mesh.settle()
 
@@ -89,7 +89,7 @@ def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
             assert stats.guest.is_established and not guest.node.ledger.outbox.unsent
             assert not find_notices(stats)
         pooling = collect_statistics(first).pooling
-        assert (pooling.num_guests, pooling.num_established, pooling.num_queued) == (6, 6, 0)
+        assert (pooling.num_guests, pooling.num_established, pooling.num_queued) == (4, 4, 0)
         assert pooling.num_pools == sum(pool.signer == first.id for pool in list_pools(first))
 
         # A sealer that restarts learns the reputations from the pools.

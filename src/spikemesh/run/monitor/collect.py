@@ -149,11 +149,15 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
                 reason=str(found.reason),
             )
         )
+    records = node.ledger.records
+    pool_key = derive_pool_key(node.id)
+    num_sealed = sum(tally.num_updates for tally in records.list_tallies(pool_key))
+    num_unsealed = sum(record.body.worker == pool_key for record in records.unsealed.values())
     return PoolingStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for entry in guests.values()),
         num_queued=pooler.queue.num_updates,
-        num_pools=node.ledger.records.count_credit(derive_pool_key(node.id)).num_updates,
+        num_pools=num_sealed + num_unsealed,
         screened=tuple(screened),
         outage=pooler.outage,
     )

@@ -1,0 +1,30 @@
+"""Smaller versions of the parts `flood` and `processes` of the benchmark `public_run`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.swarm.public_run_parts.flood import run_flood
+from benchmarks.swarm.public_run_parts.processes import run_with_killed_sealer
+from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
+from tests.support.sim import run_in_virtual_time
+
+pytestmark = pytest.mark.long
+
+
+def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -> None:
+    """There are more keys than the sealer's table of peers holds."""
+    figures = run_in_virtual_time(run_flood(num_keys=300, num_established=4, num_newcomers=2, num_rounds=25))
+    assert figures.num_used >= 0.9 * figures.num_submitted
+    assert figures.newcomer_waits
+    assert figures.max_queued <= MAX_NEW_KEYS + 2 * 4
+
+
+def test_guests_finish_a_run_although_their_sealer_is_killed(tmp_path: Path) -> None:
+    """How long guests idle depends on the machine, so tests/swarm/roles/test_pooler.py checks that in virtual time."""
+    figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=2, num_rounds=15)
+    assert figures.num_digests == 1
+    assert figures.num_credited_after_kill == figures.num_moved
+    assert figures.losses_bpb[-1] < figures.losses_bpb[0]
