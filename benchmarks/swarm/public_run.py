@@ -4,6 +4,8 @@ The parts are:
 
 - traffic: a guest's traffic per day with `10b`, from the sizes of encoded updates and pools.
 - sealer: the share of a T4 sealer's time in that swarm, and its main memory.
+    flood       Established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated).
+    processes   Six real guest processes and two sealers, one of which is killed.
 """
 
 from __future__ import annotations
@@ -14,8 +16,12 @@ from collections.abc import Callable
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
+from benchmarks.swarm.public_run_parts.flood import measure_flood
+from benchmarks.swarm.public_run_parts.processes import measure_processes
 
 PARTS: dict[str, Callable[[Report], None]] = {
+    "flood": measure_flood,
+    "processes": measure_processes,
     "traffic": measure_traffic,
     "sealer": measure_sealer,
 }

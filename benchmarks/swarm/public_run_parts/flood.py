@@ -14,8 +14,18 @@ from dataclasses import dataclass
 
 from benchmarks.common.report import Report
 from spikemesh.errors import InvalidData, PeerUnreachable
-from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, PeerInfo, Receipt, Refusal, Submission, Welcome
-from spikemesh.swarm.codec import decode_message, encode_message
+from spikemesh.swarm.codec import (
+    BlobPart,
+    GetBlob,
+    Hello,
+    PeerInfo,
+    Receipt,
+    Refusal,
+    Submission,
+    Welcome,
+    decode_message,
+    encode_message,
+)
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import MIN_INTERVAL_S
 from spikemesh.swarm.sync.rpc import call_peer
@@ -141,7 +151,8 @@ def measure_flood(report: Report) -> None:
     note = f"of {figures.num_submitted} updates of 16 established guests, while 1,000 keys send noise or withhold it"
     report.at_least("established.used", figures.num_used / figures.num_submitted, "share", target=0.9, note=note)
     waits = figures.newcomer_waits
-    note = f"of {num_newcomers} honest newcomers, within the flood's {num_rounds * ROUND_S / MIN_INTERVAL_S:.0f} batches"
+    num_batches = round(num_rounds * ROUND_S / MIN_INTERVAL_S)
+    note = f"of {num_newcomers} honest newcomers, within the flood's {num_batches} batches"
     report.record("newcomers.used", len(waits), "guests", note=note)
     if waits:
         note = "from a newcomer's first update until one is used; a round lasts two batches"

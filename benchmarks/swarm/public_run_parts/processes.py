@@ -16,7 +16,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 from benchmarks.common.report import Report
 from spikemesh.lm.presets import load_preset
@@ -127,12 +126,16 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
 
         # The sealer that most guests prefer is killed.
         by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
-        preferred = {guest: by_key[rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))[0]] for guest in guests}
+        preferred = {}
+        for guest in guests:
+            ranked = rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))
+            preferred[guest] = by_key[ranked[0]]
         killed, _ = Counter(preferred.values()).most_common(1)[0]
         survivor = second if killed is founder else founder
         wait_until(lambda stats: stats[0].progress >= 0.4, [survivor])
         killed.kill()
-        credit_at_kill = {guest: read_statistics(guest).num_own_tokens for guest in guests if preferred[guest] is killed}
+        moved = [guest for guest in guests if preferred[guest] is killed]
+        credit_at_kill = {guest: read_statistics(guest).num_own_tokens for guest in moved}
 
         def has_finished(stats: list[NodeStatistics]) -> bool:
             sealer, *others = stats
