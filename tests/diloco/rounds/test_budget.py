@@ -6,6 +6,7 @@ import asyncio
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.diloco.rounds.worker import MIN_FRUITLESS_ROUNDS, Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.notices import Code
+from spikemesh.swarm.crdt import Roster
 from spikemesh.swarm.crdt.moderation import BanInvite, SetBudget
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
@@ -123,8 +125,11 @@ def test_late_worker_trains_only_what_is_left(tmp_path: Path, num_earlier: int, 
 def test_update_that_claims_more_than_a_round_is_rejected(backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)
-        await mesh.join(1)
-        await mesh.publish(1, num_tokens=ROUND_TOKENS + 1)
+        cheater = await mesh.join(1)
+        excessive = make_update(1, 1, run_id=mesh.run_id, num_tokens=ROUND_TOKENS + 1)
+        assert not await cheater.publish(*excessive)
+        with mock.patch.object(Roster, "admits", return_value=True):  # A cheater's node does not check its updates.
+            assert await cheater.publish(*excessive)
         await mesh.wait_until(lambda: admin.admission.num_rejected > 0, timeout_s=60)
         assert admin.ledger.records.num_tokens == 0
 

@@ -103,7 +103,8 @@ def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     data = tmp_path / "held-out.txt"
     for author, name in enumerate(HOSTILE_NAMES, 1):
-        add_update(folder, author, make_noise(folder, 1e-2, author), name=name, num_tokens=1000 * author)
+        for number in range(2 * author):
+            add_update(folder, author, make_noise(folder, 1e-2, 100 * author + number), name=name, num_tokens=500)
     data.write_bytes(SOURCE[:2000])
     code, output, _ = run("export", handle.path, "-o", out, "--format", "hf", "--data", data)
     loss = spikemesh.evaluate(handle, data).bits_per_byte
