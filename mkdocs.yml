@@ -111,8 +111,7 @@ nav:
           - design/membership.md
           - design/rival-resets.md
           - design/partitions.md
-          - design/guests.md
-          - Pooling (planned): design/pooling.md
+          - design/pooling.md
           - design/weighting.md
           - design/buffers.md
           - design/wire-format.md
