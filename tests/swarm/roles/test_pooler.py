@@ -86,6 +86,7 @@ def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
         for guest in guests:
             stats = collect_statistics(guest.node)
             assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 5)
+            assert stats.num_trained_updates == 5 * len(guests)
             assert stats.guest.is_established and not guest.node.ledger.outbox.unsent
             assert not find_notices(stats)
         pooling = collect_statistics(first).pooling

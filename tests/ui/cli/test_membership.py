@@ -210,9 +210,14 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     admin = create_tiny_run(tmp_path / "admin", text, buckets=[bucket], public=True, rounds=1)
     options = {"buckets": [bucket], "data": text}
     with join_elsewhere(admin.ticket, tmp_path / "guest", **options) as guest:
-        wait_until(lambda: any(bucket.glob("*/submissions/updates/*")), guest.statistics)
+        wait_until(lambda: any(bucket.glob("*/submissions/*/*/update")), guest.statistics)
         assert get_role(guest) == "guest" and not guest.log()
-        outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
+        # The guest trains on, so it may replace its files while the sealer reads them. A first score may be low, too.
+        for _ in range(20):
+            outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
+            if outcome["num_updates"]:
+                break
+            wait_until(lambda: any(bucket.glob("*/submissions/*/*/update")), guest.statistics)
         assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
         guest.wait(HANG_S)
     (entry,) = admin.log()

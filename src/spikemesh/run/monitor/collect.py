@@ -58,6 +58,9 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     settled = [record for record in records.unsealed.values() if record.id not in records.waiting]
     shares = [record.share for record in settled]
     own_shares = [record.share for record in settled if record.body.worker == node.id]
+    num_pools = sum(tally.num_updates for tally in tallies if tally.latest.pool is not None)
+    num_pools += sum(record.body.pool is not None for record in records.unsealed.values())
+    num_published = records.num_visible - num_pools
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -69,6 +72,8 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_parameters=node.ledger.num_coordinates,
         num_records=len(records),
         num_updates=records.num_visible,
+        num_pools=num_pools,
+        num_pooled_updates=sum(records.counts.values()) - num_published,
         num_own_updates=records.counts.get(node.id, 0),
         num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,

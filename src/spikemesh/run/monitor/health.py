@@ -115,7 +115,7 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
         return worker.pause_reason
     if worker.state == "starting":
         return Notice.info(Code.STARTING, "this node is about to start training")
-    share = f"{stats.num_own_updates:,} of the model's {format_count(stats.num_updates, 'update')}"
+    share = f"{stats.num_own_updates:,} of the model's {format_count(stats.num_trained_updates, 'update')}"
     return Notice.info(Code.TRAINING, f"this node is training {others}, and has contributed {share}", hint=hint)
 
 

@@ -254,6 +254,10 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_records: int
     """The number of all updates, including those that the admin has removed. `num_updates` leaves those out."""
     num_updates: int
+    num_pools: int = 0
+    """How many of `num_updates` are pools."""
+    num_pooled_updates: int = 0
+    """The number of guests' updates in those pools."""
     num_own_updates: int
     num_own_tokens: int = 0
     """This node's credit: the tokens of its updates that count, over the whole run."""
@@ -345,6 +349,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     def is_about_to_average(self) -> bool:
         """Whether this node is a sealer whose next manifest may change the model, even if no update arrives."""
         return self.role == "sealer" and self.num_waiting > 0
+
+    @property
+    def num_trained_updates(self) -> int:
+        """The number of updates in the model, if a pool counts as the guests' updates in it."""
+        return self.num_updates - self.num_pools + self.num_pooled_updates
 
     @property
     def num_removed(self) -> int:

@@ -218,6 +218,9 @@ class Pooler:
                 batch = self.queue.start_closing()
                 if batch:
                     has_published = await self._close(screening, batch)
+            elif not self._context.is_sealer:  # The admin has removed this sealer, so its batch would wait forever.
+                for queued in self.queue.start_closing():
+                    self.queue.judge(queued, Rejection.WITHHELD)
             self.queue.end_closing()
             return has_published
 

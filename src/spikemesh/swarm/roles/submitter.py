@@ -124,10 +124,11 @@ class Submitter:
         ledger = self._context.ledger
         async with give_up_after(timeout_s):
             while ledger.outbox.unsent:
+                is_last = len(ledger.outbox.unsent) == 1
                 wait_s = await self._offer_oldest()
-                if self.totals.unreachable_since_s is not None or wait_s > timeout_s:
+                if is_last and (self.totals.unreachable_since_s is not None or wait_s > timeout_s):
                     return
-                await self._context.clock.sleep(wait_s)
+                await self._context.clock.sleep(min(wait_s, MAX_POLL_S))
 
     async def wait_for_pool(self, timeout_s: float) -> None:
         """Wait until the last delivered update has come back in a pool, or should have. The node must be running."""

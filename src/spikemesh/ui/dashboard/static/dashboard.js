@@ -130,6 +130,7 @@ function showNode() {
     numbers.budget_tokens && `of ${formatCount(numbers.budget_tokens)}`,
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
+  const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_pools ?? 0) + (numbers.num_pooled_updates ?? 0);
   const [validatedTokens, validationLoss] = state.validation_curve.at(-1) ?? [];
   showFacts("totals", [
     validatedTokens && ["Validation loss", formatLoss(validationLoss), `bpb at ${formatCount(validatedTokens)} tokens`],
@@ -143,7 +144,7 @@ function showNode() {
       formatCount(numbers.num_tokens),
       tokensDetail.filter(Boolean).join(", "),
     ],
-    ["Merged updates", whole.format(numbers.num_updates ?? 0), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
+    ["Merged updates", whole.format(numTrainedUpdates), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
     node.round != null && ["Your rounds", whole.format(node.round)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
     node.bytes_per_s && ["Text read", `${formatBytes(node.bytes_per_s)}/s`],
