@@ -2,10 +2,16 @@
 
 The parts are:
 
-- traffic: a guest's traffic per day with `10b`, from the sizes of encoded updates and pools.
-- sealer: the share of a T4 sealer's time in that swarm, and its main memory.
-    flood       Established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated).
-    processes   Six real guest processes and two sealers, one of which is killed.
+    guests       the loss of 16 emulated guests against that of 16 members, and how many updates are used
+    attacks      the same while 16 further keys attack, in each of eight ways
+    many_guests  the same with 64 guests and no attack
+    few_guests   the same with 3 guests, one sealer and the default options
+    flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)
+    processes    six real guest processes and two sealers, one of which is killed
+    traffic      a guest's traffic per day with `10b`, from the sizes of encoded updates and pools
+    sealer       the share of a T4 sealer's time in that swarm, and its main memory
+
+The first four train for about 80 CPU minutes, and cache each run in benchmarks/results/public_run.
 """
 
 from __future__ import annotations
@@ -17,9 +23,19 @@ from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
 from benchmarks.swarm.public_run_parts.flood import measure_flood
+from benchmarks.swarm.public_run_parts.losses import (
+    measure_attacks,
+    measure_few_guests,
+    measure_guests,
+    measure_many_guests,
+)
 from benchmarks.swarm.public_run_parts.processes import measure_processes
 
 PARTS: dict[str, Callable[[Report], None]] = {
+    "guests": measure_guests,
+    "attacks": measure_attacks,
+    "many_guests": measure_many_guests,
+    "few_guests": measure_few_guests,
     "flood": measure_flood,
     "processes": measure_processes,
     "traffic": measure_traffic,

@@ -24,8 +24,8 @@ from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.pooling.remainder import Remainder, WeightsWithPool
 from spikemesh.swarm.pooling.reputations import Reputations
-from spikemesh.swarm.pooling.screening import Measurement, is_harmful, measure_updates
-from spikemesh.utils.coordinates import Vector, is_finite
+from spikemesh.swarm.pooling.screening import MAX_SCORE, Measurement, is_harmful, measure_updates
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
 MAX_GUEST_WEIGHT = 1 / 2
@@ -200,11 +200,11 @@ class Aggregator:
         if not candidates:
             return
         gradient = self._model.compute_gradient(theta)
-        if not is_finite(gradient):  # The merged model is broken, which says nothing about these guests.
-            _reject(candidates, Rejection.WITHHELD)
-            return
         deltas = [candidate.open_delta for candidate in candidates]
         measurements = measure_updates(deltas, gradient, self._model.lr_multipliers, self._fixed_point_exponent)
+        if measurements is None:  # The merged model is broken, which says nothing about these guests.
+            _reject(candidates, Rejection.WITHHELD)
+            return
         min_values = MIN_VALUES_RATIO * self._model.topk_fraction * self._num_coordinates
         for candidate, measurement in zip(candidates, measurements, strict=True):
             candidate.measurement = measurement
@@ -216,7 +216,8 @@ class Aggregator:
         """Reject the updates of keys with a low reputation, and tiny updates. Return the norms with this batch's."""
         batch_norms = []
         for candidate in candidates:
-            if reputations.is_reputable(candidate.key):
+            # A reputation takes a few updates to fall. Until then, the lowest possible score is evidence enough.
+            if reputations.is_reputable(candidate.key) and candidate.measurement.score > -MAX_SCORE:
                 is_established = reputations.get(candidate.key).is_established
                 batch_norms.append(KeyNorm(candidate.key, candidate.measurement.norm, is_established))
             else:

@@ -18,9 +18,11 @@ from spikemesh.swarm.pooling.screening import MAX_SCORE
 REPUTATION_RATE = 1 / 4
 """The weight of the latest score in a reputation, which starts at 0."""
 
-PROMOTION_REPUTATION = 1.0
-DEMOTION_REPUTATION = 0.0
-"""A key becomes established at the first of these reputations, and is new again below the second."""
+MIN_REPUTATION = 0.5
+"""Below this, a key is neither used nor established. For noise, a reputation has the standard deviation 0.38."""
+
+PROMOTION_REPUTATION = 1.5
+"""From this reputation on, a key can become established. That takes at least three scores."""
 
 PROMOTIONS_PER_HOUR = 60
 MAX_PROMOTION_BURST = 64
@@ -97,7 +99,7 @@ class Reputations:
         reputation = guest.reputation + REPUTATION_RATE * (score - guest.reputation)
         if not guest.is_established:
             self.shared_reputation += SHARED_RATE * (score - self.shared_reputation)
-        elif reputation < DEMOTION_REPUTATION:
+        elif reputation < MIN_REPUTATION:
             self.demoted.add(guest.key)
         self._store(
             PoolEntry(
@@ -108,7 +110,7 @@ class Reputations:
                 num_tokens=0,
                 name=update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore"),
                 reputation=reputation,
-                is_established=guest.is_established and reputation >= DEMOTION_REPUTATION,
+                is_established=guest.is_established and reputation >= MIN_REPUTATION,
             )
         )
 
@@ -125,8 +127,7 @@ class Reputations:
 
     def is_reputable(self, key: bytes) -> bool:
         """Return whether the updates of `key` are worth using, if there is room for them."""
-        guest = self.get(key)
-        return guest.is_established or guest.reputation > 0
+        return self.get(key).reputation >= MIN_REPUTATION
 
     def take_room(self, num_established_updates: int, num_new_updates: int) -> int:
         """Return how many of a batch's updates of new keys may be used, and charge those to the new keys' share."""

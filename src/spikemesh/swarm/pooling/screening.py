@@ -12,10 +12,16 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.swarm.pooling.deltas import OpenDelta, iter_passes, read_tile
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr
+from spikemesh.swarm.pooling.deltas import Floats, OpenDelta, iter_passes, read_tile
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles
 
-MAX_SCORE = 2.0
+MAX_SLOPE_RATIO = 10.0
+"""Each value of the gradient is capped at this multiple of the mean magnitude (both times the learning rate).
+
+Otherwise a few parameters with huge gradients, such as a gain, would decide every score by their signs.
+"""
+
+MAX_SCORE = 3.0
 """Scores are capped at plus or minus this, so that no single update can make or ruin a reputation."""
 
 MAX_STANDARD_ERRORS = 3.0
@@ -25,7 +31,7 @@ MAX_LOSS_RISE = 0.01
 
 @dataclass
 class Measurement:
-    """Sums over the values `d` of one update, and the gradient `g` at the same coordinates.
+    """Sums over the values `d` of one update, and the capped gradient `g` at the same coordinates.
 
     Attributes:
         num_values: The number of values that are not zero.
@@ -53,12 +59,21 @@ class Measurement:
 
 def measure_updates(
     deltas: Sequence[OpenDelta], gradient: Vector, lr_multipliers: Sequence[LrMultiplier], fixed_point_exponent: int
-) -> list[Measurement]:
-    """Compare each delta with the finite `gradient` [A]."""
+) -> list[Measurement] | None:
+    """Compare each delta with `gradient` [A]. Return None if the gradient is not finite."""
+    num_coordinates = gradient.shape[0]
+    total_slope = 0.0
+    for span in iter_tiles(num_coordinates):
+        total_slope += np.sum(np.abs(gradient[span]) / _get_inverse_lrs(span, lr_multipliers), dtype=np.float64)
+    if not math.isfinite(total_slope):
+        return None
+    max_slope = np.float32(MAX_SLOPE_RATIO * total_slope / num_coordinates)
+
     measurements = [Measurement() for _ in deltas]
-    for span, group in iter_passes(deltas, gradient.shape[0]):
-        slopes = gradient[span]
-        inverse_lrs = divide_by_lr(np.ones(len(slopes), np.float32), span, lr_multipliers)
+    for span, group in iter_passes(deltas, num_coordinates):
+        inverse_lrs = _get_inverse_lrs(span, lr_multipliers)
+        limits = max_slope * inverse_lrs
+        slopes = np.clip(gradient[span], -limits, limits)
         for position, delta in group.items():
             indices, sent = read_tile(delta, span, fixed_point_exponent)
             values = sent.astype(np.float64)
@@ -69,6 +84,10 @@ def measure_updates(
             measurement.descent -= float(products.sum())
             measurement.variance += float(np.square(products).sum())
     return measurements
+
+
+def _get_inverse_lrs(span: slice, lr_multipliers: Sequence[LrMultiplier]) -> Floats:
+    return divide_by_lr(np.ones(span.stop - span.start, np.float32), span, lr_multipliers)
 
 
 def is_harmful(before: npt.NDArray[np.float64], after: npt.NDArray[np.float64]) -> bool:
