@@ -195,6 +195,15 @@ def test_sealer_that_trains_is_on_one_branch_with_its_guests() -> None:
     assert (get_shares(healed, FOUNDER), get_shares(healed, BO)) == ({FULL_SHARE * 3 // 4}, {FULL_SHARE // 4})
 
 
+@pytest.mark.parametrize("is_branch", [False, True])
+def test_pool_that_follows_sealed_ones_waits_only_if_they_are_on_a_branch(*, is_branch: bool) -> None:
+    theirs = pool(TWO_SEALERS, ADA, [[HAL]] * 2 if is_branch else [[HAL], [IDA]])
+    sealed = seal_and_follow(merge(pool(TWO_SEALERS, FOUNDER, [[GUS]] * 3), theirs))
+    records = merge(sealed, pool(theirs, ADA, [[GUESTS[3]]]))
+    assert bool(records.waiting) == is_branch
+    assert get_shares(seal_and_follow(records), ADA) == {FULL_SHARE // 2 if is_branch else FULL_SHARE}
+
+
 def test_large_pools_that_cross_on_their_way_count_in_full() -> None:
     ours = pool(TWO_SEALERS, FOUNDER, [[make_entry(GUS, 8, 8)]])
     theirs = pool(TWO_SEALERS, ADA, [[make_entry(HAL, 8, 8)]])
