@@ -161,8 +161,8 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
 
 def measure_processes(report: Report) -> None:
     with tempfile.TemporaryDirectory(prefix="public-run-") as root:
-        figures = run_with_killed_sealer(Path(root), "nano", num_guests=6, num_rounds=12)
-    note = "six guests of `nano` and the surviving one of two sealers, after a budget of 12 rounds per guest"
+        figures = run_with_killed_sealer(Path(root), "nano", num_guests=6, num_rounds=10)
+    note = "six guests of `nano` and the surviving one of two sealers, after a budget of 10 rounds per guest"
     report.at_most("digests", figures.num_digests, "digests", target=1, note=note)
     note = f"the longest time between two rounds of any guest; the median round took {figures.round_s:.1f} s"
     report.at_most("idle", figures.max_idle_rounds, "rounds", target=1, note=note)

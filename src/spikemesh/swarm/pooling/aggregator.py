@@ -232,8 +232,9 @@ class Aggregator:
     def _add_up(self, used: Sequence[_Candidate], num_workers: int, typical_norm: float) -> tuple[Remainder, Blob]:
         """Clip, weight and add the updates to a copy of the remainder. Return what is left of it, and the pool."""
         num_updates = Counter(candidate.key for candidate in used)
-        # The records do not show the keys that this pool is the first to list.
-        member_weight = self._model.compute_weight(max(num_workers, len(num_updates))) / WEIGHT_ONE
+        # The records do not show the keys that this pool is the first to list. And a guest has not seen its own
+        # earlier updates in this batch, so each further one repeats their progress like that of another worker.
+        member_weight = self._model.compute_weight(max(num_workers, len(used))) / WEIGHT_ONE
         factors = []
         typical_values = []
         for candidate in used:
