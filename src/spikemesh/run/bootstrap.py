@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -35,8 +36,9 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.downloader import fetch_blob
-from spikemesh.swarm.sync.multipart import DiskPartCache
+from spikemesh.swarm.sync.multipart import DiskPartCache, PartCache
 from spikemesh.swarm.sync.peers import to_peer_address, to_peer_info
+from spikemesh.swarm.sync.relaying import SourceSearch
 from spikemesh.swarm.sync.rpc import call_peer, fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
@@ -134,7 +136,8 @@ async def load_or_fetch_initial_weights(
         blob_ref = genesis.init_hash, genesis.init_bytes
         sources = [partial(bucket.fetch_blob, *blob_ref) for bucket in buckets]
         if contact is not None and contact.peers:
-            sources.append(partial(_fetch_weights_from_peers, transport, contact, *blob_ref, parts, store.folder))
+            rng = random.Random()
+            sources.append(partial(fetch_weights_from_peers, transport, contact, genesis, parts, store.folder, rng))
         if not sources:
             raise StoreCorrupt(
                 f"The initial weights, {path}, are missing or damaged.", hint=advise_download(store.folder)
@@ -182,25 +185,45 @@ def _is_intact(store: Store, digest: bytes) -> bool:
     return False
 
 
-async def _fetch_weights_from_peers(
-    transport: Transport, contact: Contact, digest: bytes, num_bytes: int, parts: DiskPartCache, folder: Path
+async def fetch_weights_from_peers(
+    transport: Transport, contact: Contact, genesis: Genesis, parts: PartCache, folder: Path | None, rng: random.Random
 ) -> Blob:
     """Download the initial weights from the ticket's peer and the peers that it knows.
 
-    `parts` caches each downloaded part on disk, so that an interrupted download can resume.
+    `parts` caches each downloaded part, so that an interrupted download can resume. In a public run, this waits for as
+    long as the ticket's peer is busy, because many guests may be joining at once.
     """
     hello = _make_hello(transport, contact)
-    for peer in contact.dialable_peers:
-        with contextlib.suppress(PeerUnreachable, InvalidData):
-            others = (await call_peer(transport, peer, hello, Welcome)).peers
-            break
-    else:
-        peer = contact.peers[0]
-        others = ()
-    sources = [peer, *map(to_peer_address, others)]
-    return await fetch_blob(
-        transport, sources, digest, num_bytes, parts, folder=folder, is_trusted=lambda key: key == peer.id
-    )
+    peer = contact.peers[0]
+
+    async def list_others() -> list[PeerAddress]:
+        nonlocal peer
+        for candidate in contact.dialable_peers:
+            with contextlib.suppress(PeerUnreachable, InvalidData):
+                welcome = await call_peer(transport, candidate, hello, Welcome)
+                peer = candidate
+                return [to_peer_address(other) for other in welcome.peers]
+        return []
+
+    def is_trusted(key: bytes) -> bool:
+        return key == peer.id
+
+    while True:
+        others = await list_others()
+        search = SourceSearch(genesis.init_bytes, list_others, is_trusted, rng) if genesis.is_public else None
+        try:
+            return await fetch_blob(
+                transport,
+                [peer, *others],
+                genesis.init_hash,
+                genesis.init_bytes,
+                parts,
+                folder=folder,
+                is_trusted=is_trusted,
+                search=search,
+            )
+        except PeerRefused:  # All sources have been busy.
+            continue
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:

@@ -169,7 +169,7 @@ async def open_node(
             folder.write_node_id(identity.id)
             save_backups(folder)
             _add_buckets(node, config.bucket, buckets)
-            deferred_handler.bind(node.handler, node.peers.is_member)
+            deferred_handler.bind(node.handler, node.peers)
             session = NodeSession(
                 folder=folder,
                 config=config,
@@ -210,6 +210,7 @@ async def _listen(
         relay_urls=relays.urls,
         contacts={peer.id for peer in (*ticket_peers, *folder.read_peers())},
         is_member=handler.is_member,
+        is_established=handler.is_established,
         limiter=rate_limiter,
     )
     await transport.start(handler)

@@ -124,8 +124,8 @@ class Node:
         self.name = name
         self.is_training = is_training
         self.events = events or EventBus(clock)
-        self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member)
-        downloader = Downloader(transport, self.peers, offload, ledger.store.folder)
+        self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member, self._is_established)
+        downloader = Downloader(transport, self.peers, offload, ledger.store.folder, rng, self._is_guest)
         self.admission = Admission(
             ledger=ledger,
             downloader=downloader,
@@ -167,7 +167,7 @@ class Node:
         """The sync backends. Add any others before calling `run`."""
         self.buckets: list[BucketBackend] = []
         self.submitter = Submitter(self.context, self.backends, lambda: self.role == "guest")
-        self.handler = Service(self.context, self.gossip, self.peers)
+        self.handler = Service(self.context, self.gossip, self.peers, transport)
 
     @property
     def role(self) -> Role:
@@ -201,6 +201,14 @@ class Node:
     def _is_member(self, key: bytes, proof: Proof | None) -> bool:
         """Return whether a key has shown its membership, with the proof in its greeting or in an update."""
         return self.ledger.roster.is_member(key, proof) or self.ledger.records.is_member(key)
+
+    def _is_established(self, key: bytes) -> bool:
+        """Return whether the newest pool that lists a guest calls it established, and the guest is not banned."""
+        entry = self.ledger.records.guests.get(key)
+        return entry is not None and entry.is_established and key not in self.ledger.roster.banned
+
+    def _is_guest(self) -> bool:
+        return self.ledger.genesis.is_public and not self.context.is_member
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""

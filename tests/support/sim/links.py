@@ -184,6 +184,9 @@ class SimulatedTransport:
 
         task.add_done_callback(send_reply)
 
+    def is_sending(self, peer_id: bytes) -> bool:
+        return False  # This network has no bandwidth limit.
+
     def statistics(self) -> TransportStatistics:
         """Return the traffic counters. They count message bytes, including retransmissions."""
         return TransportStatistics(

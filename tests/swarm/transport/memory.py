@@ -124,6 +124,9 @@ class MemoryTransport:
             self._sent_bytes += HEADER.size + len(reply)
             return kind, reply
 
+    def is_sending(self, peer_id: bytes) -> bool:
+        return False  # This network has no bandwidth limit.
+
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
             num_requests_open=self._dispatcher.handler_permits.num_taken if self._dispatcher else 0,

@@ -314,11 +314,13 @@ class Admission:
                     return None
                 batch.claimed.add(record.id)
 
-                # Hold the permit until the download is done or overdue. A slow sender gets no time at all.
-                deadline_s = self._downlink.deadline_s(record.body.delta_bytes)
+                # Hold the permit until the download is done or overdue. A slow sender gets no time at all. A guest
+                # does not depend on the sender, but it has to wait for a peer that is not busy.
+                deadline_s = 0.0 if sender in slow_peers else self._downlink.deadline_s(record.body.delta_bytes)
+                deadline_s += self._downloader.estimate_queueing_s(record.body.delta_bytes)
                 fetch = asyncio.ensure_future(self._load_checked_delta(record, source))
                 try:
-                    await asyncio.wait([fetch], timeout=0 if sender in slow_peers else deadline_s)
+                    await asyncio.wait([fetch], timeout=deadline_s)
                 except asyncio.CancelledError:
                     fetch.cancel()
                     raise

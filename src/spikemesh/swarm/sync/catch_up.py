@@ -31,7 +31,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
-from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
+from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, StoreCorrupt, TransportError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload, give_up_after
 from spikemesh.swarm.codec import PackedDelta, decode_manifest
@@ -434,7 +434,9 @@ class CatchUp:
                 await _for_each(next_terms, load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()
-        except (TransportError, InvalidData):
+        except (TransportError, InvalidData) as error:
+            if isinstance(error, PeerRefused) and error.reason == "busy":
+                raise  # The delta is available later, and the chunks would be a far larger download from busy peers.
             return False
 
         # Only the chunks that match the manifest's hashes are stored. The caller downloads any others.

@@ -7,12 +7,16 @@ that asks peers. It gets a small blob in one request, and leaves one above `PART
 A request for a small blob has a *deadline*, which is based on this node's estimated download speed. A source that
 misses the deadline is marked as *slow*, and the next source is asked as well. For a large blob, all sources are asked
 at once, and one is marked as slow if a request to it times out.
+
+A guest of a public run may find all of its sources busy. It then keeps looking for other guests to download from, as
+`relaying` describes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,6 +29,7 @@ from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import PART_BYTES
 from spikemesh.swarm.sync.multipart import GRACE_S, MemoryPartCache, MultipartDownload, PartCache, fetch_part
 from spikemesh.swarm.sync.peers import PeerTable
+from spikemesh.swarm.sync.relaying import NUM_CANDIDATES, RelayedDownload, SourceSearch, compute_patience_s
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
 from spikemesh.swarm.transport import MemberCheck, PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob
@@ -127,9 +132,21 @@ class Downloader:
 
     Args:
         folder: The folder for the temporary file in which a large blob is assembled.
+        is_guest: Returns whether this node is a non-member of a public run.
+
+    Attributes:
+        num_downloaded_bytes: The total size of the blobs that have been downloaded.
     """
 
-    def __init__(self, transport: Transport, peers: PeerTable, offload: Offload, folder: Path | None) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        peers: PeerTable,
+        offload: Offload,
+        folder: Path | None,
+        rng: random.Random,
+        is_guest: Callable[[], bool],
+    ) -> None:
         self._transport = transport
         self._peers = peers
         self._offload = offload
@@ -137,6 +154,17 @@ class Downloader:
         self._part_cache = MemoryPartCache()
         self.downlink = Downlink()
         self.buckets: list[BlobSource] = []
+        self._rng = rng
+        self._is_guest = is_guest
+        self.num_downloaded_bytes = 0
+
+    def estimate_queueing_s(self, num_bytes: int) -> float:
+        """Return how long this node may have to wait for a free source of a blob, although nobody withholds it."""
+        return compute_patience_s(num_bytes) if self._is_guest() else 0.0
+
+    async def _list_relays(self) -> list[PeerAddress]:
+        slow_peers = self.downlink.slow_peers
+        return [peer for peer in self._peers.sample_non_members(NUM_CANDIDATES) if peer.id not in slow_peers]
 
     async def download(
         self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
@@ -158,6 +186,9 @@ class Downloader:
 
         if len(self.downlink.slow_peers) > MAX_SLOW_PEERS:
             self.downlink.slow_peers.clear()
+        search = None
+        if self._is_guest():
+            search = SourceSearch(num_bytes, self._list_relays, self._peers.is_member, self._rng)
         from_peers = partial(
             fetch_blob,
             self._transport,
@@ -166,6 +197,7 @@ class Downloader:
             downlink=self.downlink,
             folder=self._folder,
             is_trusted=self._peers.is_member,
+            search=search,
         )
 
         # Begin with the kind of source that the caller has named first, peers or buckets, and fall back on the other.
@@ -181,6 +213,7 @@ class Downloader:
                 # `fetch_blob` has checked the hash of what peers sent.
                 if fetch is not from_peers and await self._offload(_compute_hash, blob) != digest:
                     raise TransportError(f"blob {digest.hex()[:8]} has the wrong hash")
+                self.num_downloaded_bytes += num_bytes
                 return blob
             except TransportError as error:
                 errors.append(error)
@@ -226,6 +259,7 @@ async def fetch_blob(
     downlink: Downlink | None = None,
     folder: Path | None = None,
     is_trusted: MemberCheck = lambda peer_id: False,
+    search: SourceSearch | None = None,
 ) -> Blob:
     """Download a blob from peers and verify its hash.
 
@@ -238,20 +272,29 @@ async def fetch_blob(
         downlink: The speed estimate and the list of slow peers, shared between downloads.
         folder: The folder for the temporary file in which a large blob is assembled.
         is_trusted: Returns whether to prefer a peer's word on the hashes of a large blob's parts.
+        search: Finds further sources for a guest of a public run, if `sources` are busy.
 
     Raises:
+        PeerRefused: A trusted source has the blob, but has been busy for too long.
         PeerUnreachable: No source delivered the blob.
     """
     errors: list[SpikemeshError] = []
     downlink = downlink or Downlink()
     if num_bytes > PART_BYTES:
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
-        download = MultipartDownload(transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers)
+        make_download = MultipartDownload if search is None else partial(RelayedDownload, search)
+        download = make_download(transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers)
         data = await download.fetch(sources, is_trusted)
     else:
-        data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink)
+        # A guest asks the members last, so that the sealers do not serve everybody.
+        candidates = sources if search is None else sorted(sources, key=lambda peer: is_trusted(peer.id))
+        data = await _fetch_small(transport, digest, num_bytes, candidates, errors, downlink, search)
+        while data is None and search is not None and (peer := await search.wait_for_candidate()):
+            data = await _fetch_small(transport, digest, num_bytes, [peer], errors, downlink, search)
     if data is not None:
         return data
+    if search is not None and search.has_trusted_holder:
+        raise PeerRefused(f"all peers that have blob {digest.hex()[:8]} ({num_bytes} bytes) are busy", "busy")
     # Report a peer's refusal or wrong data if there is one, because that explains more than another peer's timeout.
     answers = [error for error in errors if isinstance(error, PeerRefused | InvalidData)]
     reason = (answers or errors)[-1] if errors else "no peers are known"
@@ -267,19 +310,25 @@ async def _fetch_small(
     sources: Sequence[PeerAddress],
     errors: list[SpikemeshError],
     downlink: Downlink,
+    search: SourceSearch | None,
 ) -> bytes | None:
     """Return the blob from the first source that delivers it. Try the next source when one fails or is late."""
 
     async def fetch(peer: PeerAddress) -> bytes | None:
         try:
             timeout_s = REQUEST_TIMEOUT_S + MAX_SHARING * num_bytes / MIN_BYTES_PER_S
+            is_urgent = search is not None and search.is_urgent
             with downlink.track(num_bytes):
-                data = await fetch_part(transport, peer, digest, 0, num_bytes, num_bytes, timeout_s)
+                data = await fetch_part(
+                    transport, peer, digest, 0, num_bytes, num_bytes, timeout_s, is_urgent=is_urgent
+                )
             if blake3(data).digest() == digest:
                 return data
-            errors.append(InvalidData(f"the blob from peer {peer} has the wrong hash"))
+            raise InvalidData(f"the blob from peer {peer} has the wrong hash")
         except (PeerUnreachable, InvalidData) as error:
             errors.append(error)
+            if search is not None:
+                search.note_failure(peer, error)
         return None
 
     # Ask one more peer whenever a request fails or misses its deadline. Late requests keep running, and the first valid

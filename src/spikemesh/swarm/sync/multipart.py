@@ -127,9 +127,11 @@ async def fetch_part(
     length: int,
     num_bytes: int,
     timeout_s: float | None = None,
+    *,
+    is_urgent: bool = False,
 ) -> bytes:
     """Download `length` bytes of a blob of `num_bytes`. The caller must verify them."""
-    message = GetBlob(hash=digest, offset=offset, length=length)
+    message = GetBlob(hash=digest, offset=offset, length=length, is_urgent=is_urgent)
     timeout_s = timeout_s or REQUEST_TIMEOUT_S + length / MIN_BYTES_PER_S
     part = await call_peer(transport, peer, message, BlobPart, timeout_s)
     if part.total_bytes != num_bytes or len(part.data) != length:
@@ -210,9 +212,7 @@ class MultipartDownload:
             else:
                 self._buffer.write(index * PART_BYTES, data)
         active = {peer.id: peer for peer in peers}
-        while active and missing:
-            missing = await self._download_from_all(active, hashes, missing)
-        if missing:
+        if not await self._download_parts(active, hashes, missing):
             return False
 
         # Each part matches the list, but only the hash of the whole blob shows that the list was not forged.
@@ -246,6 +246,14 @@ class MultipartDownload:
             self._note_failure(peer, error)
             return None
         return reply.hashes
+
+    async def _download_parts(
+        self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]
+    ) -> bool:
+        """Download the `missing` parts into the buffer. Return False if all `active` peers have failed before that."""
+        while active and missing:
+            missing = await self._download_from_all(active, hashes, missing)
+        return not missing
 
     async def _download_from_all(
         self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]
@@ -296,12 +304,8 @@ class MultipartDownload:
                 return
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
-            offset = index * PART_BYTES
-            length = self._get_part_bytes(index)
             try:
-                data = await fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
-                if blake3(data).digest() != hashes[index]:
-                    raise InvalidData(f"part {index} from peer {peer} does not match the peer's own part list")
+                data = await self._fetch_checked_part(peer, hashes, index)
             except (PeerUnreachable, InvalidData) as error:
                 if active.pop(peer.id, None) is not None:
                     self._note_failure(peer, error)
@@ -309,6 +313,21 @@ class MultipartDownload:
                     requested_from[index].discard(peer.id)
                 return
             if requested_from.pop(index, None) is not None:
-                self._senders.add(peer.id)
-                self._buffer.write(offset, data)
-                await self._cache.add(hashes[index], data)
+                await self._store_part(peer, hashes, index, data)
+
+    async def _fetch_checked_part(
+        self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int, *, is_urgent: bool = False
+    ) -> bytes:
+        offset = index * PART_BYTES
+        length = self._get_part_bytes(index)
+        data = await fetch_part(
+            self._transport, peer, self._digest, offset, length, self._num_bytes, is_urgent=is_urgent
+        )
+        if blake3(data).digest() != hashes[index]:
+            raise InvalidData(f"part {index} from peer {peer} does not match the part list")
+        return data
+
+    async def _store_part(self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int, data: bytes) -> None:
+        self._senders.add(peer.id)
+        self._buffer.write(index * PART_BYTES, data)
+        await self._cache.add(hashes[index], data)

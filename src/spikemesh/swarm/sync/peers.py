@@ -24,7 +24,7 @@ from spikemesh.swarm.clock import Clock
 from spikemesh.swarm.codec import Hello, PeerInfo, Welcome, is_valid_proof
 from spikemesh.swarm.crdt import Proof, Rank
 from spikemesh.swarm.events import EventBus
-from spikemesh.swarm.transport import PeerAddress
+from spikemesh.swarm.transport import MemberCheck, PeerAddress, assume_stranger, list_evictable
 
 MAX_PEERS = 256
 EVICTION_SAMPLE_SIZE = 16
@@ -91,6 +91,7 @@ class PeerTable:
 
     Args:
         is_member: Returns whether a key is a member, given the verified proof that it has shown, if any.
+        is_established: Returns whether a key is an established guest.
     """
 
     def __init__(
@@ -100,12 +101,14 @@ class PeerTable:
         rng: random.Random,
         events: EventBus,
         is_member: Callable[[bytes, Proof | None], bool] = lambda peer_id, proof: False,
+        is_established: MemberCheck = assume_stranger,
     ) -> None:
         self._own_id = own_id
         self._clock = clock
         self._rng = rng
         self._events = events
         self._is_member = is_member
+        self.is_established = is_established
         self._reachable: dict[bytes, Peer] = {}
         self._unreachable: dict[bytes, Peer] = {}
 
@@ -169,14 +172,9 @@ class PeerTable:
         return next((peer_id for peer_id in candidates if not self.is_member(peer_id)), None)
 
     def _choose_evicted(self) -> bytes:
-        """Choose the peer to evict for one that has contacted this node, which must always get a place.
-
-        While non-members hold more than a third of the table, a non-member is evicted, and otherwise any peer.
-        Non-members can thus neither push out the members with fake identities, nor be locked out of a large run.
-        """
+        """Choose the peer to evict for one that has contacted this node, which must always get a place."""
         all_ids = [*self._unreachable, *self._reachable]
-        non_members = [peer_id for peer_id in all_ids if not self.is_member(peer_id)]
-        return self._rng.choice(non_members if 3 * len(non_members) > len(all_ids) else all_ids)
+        return self._rng.choice(list_evictable(all_ids, self.is_member, self.is_established))
 
     def get(self, peer_id: bytes) -> Peer | None:
         return self._reachable.get(peer_id) or self._unreachable.get(peer_id)
@@ -211,6 +209,17 @@ class PeerTable:
 
         mixed = self.mix_in(picked, is_other_member, (count + 1) // 2)
         return [peer.own_address for peer in mixed if peer.own_address is not None][:count]
+
+    def sample_non_members(self, count: int) -> list[PeerAddress]:
+        """Return the addresses of up to `count` random non-members that may be online, the established guests first.
+
+        They are taken from twice as many random peers. That favors established guests over fake identities, but still
+        includes new guests. A peer that has not been tried yet counts as online, as a newcomer has tried few.
+        """
+        candidates = [*self._reachable.values(), *(peer for peer in self._unreachable.values() if not peer.failures)]
+        picked = self._rng.sample(candidates, min(2 * count, len(candidates)))
+        addresses = [peer.address for peer in picked if not self.is_member(peer.address.id)]
+        return sorted(addresses, key=lambda address: not self.is_established(address.id))[:count]
 
     def mix_in(self, chosen: list[Peer], is_wanted: Callable[[Peer], bool], minimum: int) -> list[Peer]:
         """Return `chosen` with at least `minimum` wanted peers at its front, if that many are reachable."""

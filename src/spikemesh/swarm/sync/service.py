@@ -37,7 +37,8 @@ from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
 from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
-from spikemesh.swarm.transport import Handler, MemberCheck, PeerAddress
+from spikemesh.swarm.sync.uploads import Uploads
+from spikemesh.swarm.transport import Handler, Transport, PeerAddress
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -60,15 +61,18 @@ class DeferredHandler:
 
     def __init__(self) -> None:
         self._handler: Handler | None = None
-        self._is_member: MemberCheck | None = None
+        self._peers: PeerTable | None = None
 
-    def bind(self, handler: Handler, is_member: MemberCheck) -> None:
-        """Forward all further requests to `handler`, and all further calls of `is_member` to the given function."""
+    def bind(self, handler: Handler, peers: PeerTable) -> None:
+        """Forward all further requests to `handler`, and all further questions about a peer to `peers`."""
         self._handler = handler
-        self._is_member = is_member
+        self._peers = peers
 
     def is_member(self, peer_id: bytes) -> bool:
-        return self._is_member is not None and self._is_member(peer_id)
+        return self._peers is not None and self._peers.is_member(peer_id)
+
+    def is_established(self, peer_id: bytes) -> bool:
+        return self._peers is not None and self._peers.is_established(peer_id)
 
     async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
         if self._handler is None:
@@ -79,12 +83,13 @@ class DeferredHandler:
 class Service:
     """The request handler of a running node."""
 
-    def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable) -> None:
+    def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable, transport: Transport) -> None:
         self._context = context
         self._ledger = context.ledger
         self._offload = context.offload
         self._gossip = gossip
         self._peers = peers
+        self._uploads = Uploads(context, peers, transport)
         self._non_member_threads = asyncio.Semaphore(MAX_NON_MEMBER_THREADS)
         self._part_lists: dict[bytes, PartHashes] = {}
         self._num_cached_hashes = 0
@@ -109,8 +114,7 @@ class Service:
             case SyncMessage():
                 return await self._gossip.handle_sync(peer_id, message)
             case GetBlob():
-                async with self._limit_threads(peer_id):
-                    return await self._offload(self._read_part, message)
+                return await self._serve_part(peer_id, message)
             case GetPartHashes():
                 async with self._limit_threads(peer_id):
                     return await self._list_parts(message.hash)
@@ -155,6 +159,16 @@ class Service:
             is_training=own.is_training,
             proof=own.proof,
         )
+
+    async def _serve_part(self, peer_id: bytes, request: GetBlob) -> Message:
+        if self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
+            # "Busy" tells the peer that asking again is worthwhile, so it must not be said of a missing blob.
+            if not self._ledger.store.blobs.has(request.hash):
+                return _refuse_missing(request.hash)
+            if not self._uploads.admit(peer_id, request.length, is_urgent=request.is_urgent):
+                return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
+        async with self._limit_threads(peer_id):
+            return await self._offload(self._read_part, request)
 
     def _read_part(self, request: GetBlob) -> Message:
         length = min(request.length, MAX_PART_BYTES)

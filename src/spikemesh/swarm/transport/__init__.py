@@ -16,6 +16,8 @@ from spikemesh.swarm.transport.base import (
     Route,
     Transport,
     TransportStatistics,
+    assume_stranger,
+    list_evictable,
 )
 from spikemesh.swarm.transport.rate_limit import RateLimiter
 from spikemesh.swarm.transport.semaphore import FairSemaphore

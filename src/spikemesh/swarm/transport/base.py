@@ -14,7 +14,7 @@ that handles requests must therefore be idempotent, as CRDT operations are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, Protocol
@@ -44,6 +44,27 @@ A share of a node's connections, memory and upload is reserved for members.
 def assume_member(_peer_id: bytes) -> bool:
     """Treat all peers alike, as members. This is the default `MemberCheck`."""
     return True
+
+
+def assume_stranger(_peer_id: bytes) -> bool:
+    """Treat no peer as an established guest, which is right for a private run."""
+    return False
+
+
+def list_evictable(peer_ids: Sequence[bytes], is_member: MemberCheck, is_established: MemberCheck) -> list[bytes]:
+    """Return those of `peer_ids` that may lose their place in a full table, such as that of the open connections.
+
+    Members are safe while the other peers hold more than a third of the places, so that a flood of new keys cannot push
+    them out. Below that third, anyone may lose a place, so that members cannot lock out new peers. Among the
+    non-members, the same rule protects the established guests.
+    """
+    candidates = list(peer_ids)
+    for is_protected in (is_member, is_established):
+        others = [peer_id for peer_id in candidates if not is_protected(peer_id)]
+        if 3 * len(others) <= len(candidates):
+            break
+        candidates = others
+    return candidates
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +151,9 @@ class Transport(Protocol):
         Raises:
             PeerUnreachable: If no valid reply of at most `max_reply_bytes` arrives within `timeout_s`.
         """
+
+    def is_sending(self, peer_id: bytes) -> bool:
+        """Return whether a reply of more than `SMALL_MESSAGE_BYTES` is still on its way to this non-member."""
 
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters."""

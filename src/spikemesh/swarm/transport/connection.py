@@ -286,7 +286,15 @@ class Connection:
             return False
         kind, body = reply
         charge(len(body))
-        await self._send_reply(stream, kind, body)
+        if len(body) <= SMALL_MESSAGE_BYTES:
+            await self._send_reply(stream, kind, body)
+            return True
+        with dispatcher.track_large_reply(self.peer_id):
+            await self._send_reply(stream, kind, body)
+            # iroh has only buffered the reply so far. It occupies the link until the peer has acknowledged all of it.
+            charge(-len(body))
+            async with asyncio.timeout(self._limits.receive_timeout_s):
+                await stream.send().stopped()
         return True
 
     async def _handle(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> tuple[FrameKind, bytes] | None:

@@ -27,6 +27,7 @@ from spikemesh.swarm.transport.base import (
     PeerAddress,
     TransportStatistics,
     assume_member,
+    assume_stranger,
 )
 from spikemesh.swarm.transport.binding import IROH_ERRORS, speed_up_writes
 from spikemesh.swarm.transport.connection import Connection, WireBytes, accept_connection
@@ -66,6 +67,7 @@ class P2PTransport:
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
         is_member: Returns whether a peer is a member. Part of the capacity in `limits` is reserved for members.
+        is_established: Returns whether a peer is an established guest, which keeps its connection during a flood.
         limiter: Caps the upload rate. The default is unlimited.
     """
 
@@ -80,6 +82,7 @@ class P2PTransport:
         dial_timeout_s: float = 5.0,
         limits: Limits | None = None,
         is_member: MemberCheck = assume_member,
+        is_established: MemberCheck = assume_stranger,
         limiter: RateLimiter | None = None,
     ) -> None:
         if len(secret_key) != 32:
@@ -92,6 +95,7 @@ class P2PTransport:
         )
         self._limits = limits or Limits()
         self._is_member = is_member
+        self._is_established = is_established
         self._uplink = Uplink(limiter or RateLimiter(), is_member)
         self._pool = ConnectionPool(self._limits, self._register, uplink=self._uplink, dialer=self._dialer)
         self._requests = InFlightRequests()
@@ -189,7 +193,7 @@ class P2PTransport:
             connection.close(b"closed")
             return
         self._pool.add(connection)
-        self._pool.evict_excess(self._is_member)
+        self._pool.evict_excess(self._is_member, self._is_established)
         self._spawn(self._serve_until_closed(connection))
 
     async def _serve_until_closed(self, connection: Connection) -> None:
@@ -223,6 +227,9 @@ class P2PTransport:
             for connection in self._pool.all():
                 if connection.idle_s() >= self._limits.idle_timeout_s:
                     self._pool.remove(connection, b"idle")
+
+    def is_sending(self, peer_id: bytes) -> bool:
+        return self._dispatcher is not None and self._dispatcher.is_sending(peer_id)
 
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters.

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.swarm.transport.base import Limits, MemberCheck, PeerAddress, Route
+from spikemesh.swarm.transport.base import Limits, MemberCheck, PeerAddress, Route, list_evictable
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.connection import GOODBYE, Connection, WireBytes
 from spikemesh.swarm.transport.dialing import Dialer
@@ -117,18 +117,21 @@ class ConnectionPool:
         for old in connections[: -self._limits.max_connections_per_peer]:
             self.remove(old, b"too many connections")
 
-    def evict_excess(self, is_member: MemberCheck) -> None:
-        """Close the oldest connections until the pool is within its limit.
+    def evict_excess(self, is_member: MemberCheck, is_established: MemberCheck) -> None:
+        """Close connections until the pool is within its limit.
 
-        While non-members hold more than a third of the connections, this closes only their connections, so that a
-        flood of new peers cannot push out all members. Once non-members hold a third or less, this closes the
-        oldest connection of any peer, so that members cannot lock out new peers.
+        `list_evictable` says whose connections may be closed. Of those, the one that has been idle for the longest goes
+        first, so that short visits do not interrupt a long download. Of busy connections, the oldest goes first.
         """
         while len(self) > self._limits.max_connections:
-            connections = sorted(self.all(), key=lambda connection: connection.opened_s)
-            others = [connection for connection in connections if not is_member(connection.peer_id)]
-            candidates = others if 3 * len(others) > len(connections) else connections
-            self.remove(candidates[0], b"too many connections")
+            connections = self.all()
+            peer_ids = [connection.peer_id for connection in connections]
+            evictable = set(list_evictable(peer_ids, is_member, is_established))
+            candidates = [connection for connection in connections if connection.peer_id in evictable]
+            candidates.sort(key=lambda connection: connection.opened_s)
+            # The newest connection is spared. It looks idle only because its first request has not arrived yet.
+            evicted = max(candidates[:-1] or candidates, key=lambda connection: connection.idle_s())
+            self.remove(evicted, b"too many connections")
 
     def remove(self, connection: Connection, reason: bytes) -> None:
         """Close a connection and add its byte counts to the totals. Do nothing if it is not in the pool."""

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -113,6 +114,21 @@ class Dispatcher:
         self.non_member_memory = MemoryBudget(limits.max_non_member_bytes)
         self.receive_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
         self.handler_permits = PeerSemaphore(limits.max_requests, limits.max_requests_per_peer, is_member)
+        self._num_large_replies = Counter[bytes]()
+
+    @contextmanager
+    def track_large_reply(self, peer: bytes) -> Iterator[None]:
+        """Make `is_sending(peer)` true for the duration of the block."""
+        self._num_large_replies[peer] += 1
+        try:
+            yield
+        finally:
+            self._num_large_replies[peer] -= 1
+            if not self._num_large_replies[peer]:
+                del self._num_large_replies[peer]
+
+    def is_sending(self, peer: bytes) -> bool:
+        return peer in self._num_large_replies
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""
