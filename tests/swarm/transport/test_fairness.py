@@ -139,3 +139,35 @@ def test_handshakes_that_never_end_give_way_to_a_new_one(p2p_world, run, eventua
 
     monkeypatch.setattr(p2p, "accept_connection", stall_the_first_two)
     run(p2p_world, scenario)
+
+
+def test_large_reply_to_an_outsider_is_being_sent_until_it_has_arrived(p2p_world, run, eventually):
+    async def answer(_peer, _request):
+        return LARGE
+
+    async def scenario(world):
+        node = await world.start_node(answer, limits=Limits(**PATIENT), is_member=lambda peer: False)
+        async with connect_outsider(node) as outsider:
+            stream = await open_request(outsider, 1, b"x")
+            await stream.send().finish()
+            await eventually(lambda: any(map(node.is_sending, node.statistics().routes)))
+            assert len(await stream.recv().read_to_end(2 * len(LARGE))) == HEADER.size + len(LARGE)
+            await eventually(lambda: not any(map(node.is_sending, node.statistics().routes)))
+            assert node.statistics().num_connections == 1
+
+    run(p2p_world, scenario)
+
+
+def test_established_guest_keeps_its_connection_while_strangers_connect(p2p_world, run):
+    async def scenario(world):
+        guest = await world.start_node()
+        limits = Limits(max_connections=3, **PATIENT)
+        node = await world.start_node(
+            limits=limits, is_member=lambda peer: False, is_established=guest.address.id.__eq__
+        )
+        strangers = [await world.start_node() for _ in range(5)]
+        for peer in (guest, *strangers):
+            assert await peer.request(node.address, b"hi", timeout_s=HANG_S, max_reply_bytes=2) == b"hi"
+        assert set(node.statistics().routes) == {peer.address.id for peer in (guest, *strangers[-2:])}
+
+    run(p2p_world, scenario)

@@ -26,9 +26,10 @@ MAX_HOLDERS = 16
 HOLDER_PROBABILITY = 1 / 3
 """The chance that a search asks a busy peer again, instead of a random one that may have got the blob meanwhile."""
 
-FIRST_PAUSE_S = 0.05
-MAX_PAUSE_S = 2.0
-"""The pause between two requests of a search doubles up to this length."""
+FIRST_PAUSE_SHARE = 1 / 256
+MIN_PAUSE_S = 0.02
+MAX_PAUSE_S = 4.0
+"""The pause between two requests of a search starts at this share of its patience, and doubles within these bounds."""
 
 PATIENCE_BYTES_PER_S = 300_000
 MAX_PATIENCE_S = 300.0
@@ -105,7 +106,8 @@ class SourceSearch:
         """Pause, and return the next peer to ask. Return None if no holder is left, or after too long without data."""
         while self._holders:
             await asyncio.sleep(self._pause_s)
-            self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), MAX_PAUSE_S)
+            first_pause_s = max(FIRST_PAUSE_SHARE * self._patience_s, MIN_PAUSE_S)
+            self._pause_s = min(max(2 * self._pause_s, first_pause_s), MAX_PAUSE_S)
             waited_s = _now_s() - self._last_progress_s
             if waited_s > self._patience_s:
                 self.is_urgent = True

@@ -38,7 +38,7 @@ from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
 from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
 from spikemesh.swarm.sync.uploads import Uploads
-from spikemesh.swarm.transport import Handler, Transport, PeerAddress
+from spikemesh.swarm.transport import Handler, PeerAddress, Transport
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.

@@ -50,7 +50,7 @@ class Uploads:
         self._transport = transport
         self._slots: dict[bytes, _Slot] = {}
         self._earlier_use_s: dict[bytes, float] = {}
-        """For how long established guests have held slots before. Other keys are free, so theirs is not worth knowing."""
+        """For how long established guests have held slots before. Other keys are free, so theirs means nothing."""
         self._forget_at_s = 0.0
         self._allowance_bytes = float(FIRST_ALLOWANCE_BYTES)
         self._credited_bytes = 0

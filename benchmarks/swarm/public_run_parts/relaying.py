@@ -1,8 +1,8 @@
 """Measure the traffic and the lag of a public run of `10b` in the simulator, at 50 Mbit/s per node.
 
 The real nodes, poolers and submitters run on a toy model, which `tests.support.sim.public_swarm` scales. To keep the
-simulation short, nodes compare their records ten times less often than by default. That delays the pools, and the
-traffic of all gossip is multiplied by ten.
+simulation short, nodes compare their records 20 times less often than by default. That delays the pools, and the
+traffic of all gossip is multiplied by 20.
 """
 
 from __future__ import annotations
@@ -18,14 +18,21 @@ from unittest import mock
 
 from benchmarks.common.report import Report
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.limits import compute_interval_s
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.uploads import Uploads
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.hostile_guests import MISCONDUCTS, hold_connection, hold_slot, misbehave
-from tests.support.sim.public_swarm import ROUND_S, PublicSwarm, scale_limits
+from tests.support.sim.public_swarm import (
+    NUM_COORDINATES,
+    NUM_SEALERS,
+    ROUND_S,
+    TOPK_FRACTION,
+    PublicSwarm,
+    scale_limits,
+)
 
-GOSSIP_SLOWDOWN = 10
-WARM_UP_ROUNDS = 1
+GOSSIP_SLOWDOWN = 20
 MAX_DAILY_GB = 30.0
 GB_PER_DAY = "GB per day"
 
@@ -35,7 +42,7 @@ FLOOD_PERIOD_S = 45.0
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """What happens in a run. Rounds are counted from the end of the warm-up.
+    """What happens in a run.
 
     Attributes:
         seal_rounds: The rounds in which a sealer seals, as it does for a point of the validation curve.
@@ -71,12 +78,17 @@ class Outcome:
     newcomer_s: float
     delivered_share: float
     num_pools: int
+    num_merged: float
+    """The number of pools that a guest has merged, on average."""
     num_snapshots: int
 
 
 @contextlib.contextmanager
 def disable_relaying() -> Iterator[None]:
-    with mock.patch.object(Uploads, "admit", lambda *_, **__: True), mock.patch.object(Node, "_is_guest", lambda _: False):
+    with (
+        mock.patch.object(Uploads, "admit", lambda *_, **__: True),
+        mock.patch.object(Node, "_is_guest", lambda _: False),
+    ):
         yield
 
 
@@ -107,11 +119,9 @@ async def play(scenario: Scenario) -> Outcome:
         await swarm.add_guests(scenario.num_guests)
         if scenario.num_hostile:
             await attack(swarm, scenario.num_hostile)
-        await asyncio.sleep(WARM_UP_ROUNDS * ROUND_S)
 
         guests = [guest.node for guest in swarm.guests]
         nodes = guests + swarm.sealers
-        before = read_traffic(swarm, nodes)
         newcomer = None
         for number in range(scenario.num_rounds):
             if number in scenario.seal_rounds:
@@ -120,11 +130,12 @@ async def play(scenario: Scenario) -> Outcome:
                 newcomer = swarm.spawn(swarm.time_newcomer())
             await asyncio.sleep(ROUND_S)
 
-        to_daily_gb = 86_400 / (scenario.num_rounds * ROUND_S) / 1e9
-        daily = [
-            Traffic((new.download - old.download) * to_daily_gb, (new.upload - old.upload) * to_daily_gb)
-            for old, new in zip(before, read_traffic(swarm, nodes), strict=True)
-        ]
+        # The traffic is scaled to a day by the pools that it has delivered, and not by the time that has passed. Pools
+        # that are still on their way would otherwise make it look smaller.
+        pools_per_day = 86_400 * NUM_SEALERS / compute_interval_s(NUM_COORDINATES, TOPK_FRACTION, NUM_SEALERS)
+        num_merged = len(swarm.lags_s) / len(guests)
+        to_daily_gb = pools_per_day / max(num_merged, 1e-9) / 1e9
+        daily = [Traffic(down * to_daily_gb, up * to_daily_gb) for down, up in read_traffic(swarm, nodes)]
         num_submitted = sum(node.submitter.totals.num_submitted for node in guests)
         return Outcome(
             guests=daily[: len(guests)],
@@ -134,6 +145,7 @@ async def play(scenario: Scenario) -> Outcome:
             newcomer_s=newcomer.result() if newcomer is not None and newcomer.done() else math.inf,
             delivered_share=len(swarm.received_updates) / num_submitted,
             num_pools=swarm.num_pools,
+            num_merged=num_merged,
             num_snapshots=swarm.num_snapshots,
         )
 
@@ -141,3 +153,50 @@ async def play(scenario: Scenario) -> Outcome:
 def simulate(scenario: Scenario) -> Outcome:
     with scale_limits(), contextlib.nullcontext() if scenario.has_relaying else disable_relaying():
         return run_in_virtual_time(play(scenario))
+
+
+def report_outcome(
+    report: Report, name: str, outcome: Outcome, *, max_daily_gb: float | None, max_lag_s: float | None
+) -> None:
+    note = f"{outcome.num_pools} pools were published, and a guest has merged {outcome.num_merged:.1f} on average"
+    report.record(
+        f"{name}.median_lag", outcome.median_lag_s, "s", note="from signing a pool until a guest has merged it"
+    )
+    report.at_most(f"{name}.worst_lag", outcome.worst_lag_s, "s", target=max_lag_s, note=note)
+    for direction in Traffic._fields:
+        guests_gb = [getattr(traffic, direction) for traffic in outcome.guests]
+        sealers_gb = [getattr(traffic, direction) for traffic in outcome.sealers]
+        note = "with packet headers, acknowledgments, handshakes and gossip, but without the dataset"
+        report.record(f"{name}.median_{direction}", statistics.median(guests_gb), GB_PER_DAY, note=note)
+        note = f"of {len(guests_gb)} guests"
+        report.at_most(f"{name}.largest_{direction}", max(guests_gb), GB_PER_DAY, target=max_daily_gb, note=note)
+        report.record(f"{name}.sealer_{direction}", max(sealers_gb), GB_PER_DAY, note="the largest of three")
+    note = "a sealer has downloaded them. The others have found no room, or are still on their way"
+    report.record(f"{name}.delivered_updates", outcome.delivered_share, "of the guests' updates", note=note)
+
+
+def measure_relaying(report: Report) -> None:
+    few = simulate(Scenario(num_guests=50, num_rounds=5, seal_rounds=(2,)))
+    # Over so few rounds, the allowance with which a guest starts distorts its upload, so the traffic has no target.
+    report_outcome(report, "guests50", few, max_daily_gb=None, max_lag_s=ROUND_S)
+    many = simulate(Scenario(num_guests=200, num_rounds=10, seal_rounds=(1, 3, 9), newcomer_round=6))
+    report_outcome(report, "guests200", many, max_daily_gb=MAX_DAILY_GB, max_lag_s=ROUND_S)
+    note = "2.8 GB of initial weights, 3.5 GB of chunks, and the pools of three rounds and of its own start"
+    report.at_most("guests200.newcomer", many.newcomer_s, "s", target=3 * ROUND_S, note=note)
+    report.at_most(
+        "guests200.snapshots", many.num_snapshots, "downloads of all chunks", target=1, note="the newcomer's"
+    )
+    few_gb, many_gb = (statistics.median(traffic.download for traffic in run.guests) for run in (few, many))
+    report.at_most("download_growth", many_gb / few_gb, "times", target=1.05, note="200 guests against 50")
+
+
+def measure_no_relaying(report: Report) -> None:
+    outcome = simulate(Scenario(num_guests=200, num_rounds=2, seal_rounds=(1,), has_relaying=False))
+    report_outcome(report, "guests200", outcome, max_daily_gb=None, max_lag_s=None)
+    report.record("guests200.snapshots", outcome.num_snapshots, "downloads of all chunks", note="none is necessary")
+
+
+def measure_hostile_relays(report: Report) -> None:
+    outcome = simulate(Scenario(num_guests=24, num_rounds=4, seal_rounds=(1,), num_hostile=8))
+    report_outcome(report, "guests24", outcome, max_daily_gb=None, max_lag_s=ROUND_S)
+    report.at_most("guests24.snapshots", outcome.num_snapshots, "downloads of all chunks", target=0, note="one seal")

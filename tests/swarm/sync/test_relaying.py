@@ -1,0 +1,191 @@
+"""In a public run, a node uploads to few guests at a time, and guests get blobs from each other."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Collection
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from blake3 import blake3
+
+from spikemesh.errors import PeerRefused, PeerUnreachable
+from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal
+from spikemesh.swarm.sync.gossip import GossipConfig
+from spikemesh.swarm.sync.relaying import compute_patience_s
+from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_SLOTS, TURN_S, UPLOAD_RATIO, Uploads
+from spikemesh.swarm.transport import list_evictable
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import GENESIS, make_update
+from tests.support.sim.guests import PUBLIC_GENESIS
+from tests.support.sim.hostile_guests import MISCONDUCTS, hold_slot, misbehave
+from tests.support.sim.public_swarm import ROUND_S, PublicSwarm, scale_limits
+from tests.swarm.hostile.test_followers import rewrite_replies
+from tests.swarm.node.cluster import Cluster
+
+BUSY = Refusal(reason="busy", text="")
+
+
+class Server:
+    """The uploads of a node whose replies never finish. Peers are numbered."""
+
+    def __init__(self, *, established: Collection[int] = (), is_member: bool = True) -> None:
+        self.now_s = 0.0
+        self.is_sending = True
+        self.downloader = SimpleNamespace(num_downloaded_bytes=0)
+        clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
+        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member)
+        peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
+        transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
+        self._uploads = Uploads(context, peers, transport)
+
+    def admit(self, peer: int, num_bytes: int = PART_BYTES, *, is_urgent: bool = False) -> bool:
+        return self._uploads.admit(peer.to_bytes(32), num_bytes, is_urgent=is_urgent)
+
+
+def test_slots_are_bounded_and_are_freed_when_the_replies_have_arrived() -> None:
+    server = Server()
+    assert sum(server.admit(peer, is_urgent=True) for peer in range(100)) == NUM_SLOTS
+    assert server.admit(100, num_bytes=1000)
+    server.now_s += 10
+    assert server.admit(0) and not server.admit(100)
+    server.now_s += 10
+    server.is_sending = False
+    assert server.admit(100)
+
+
+def test_established_guest_displaces_strangers_but_not_the_reverse() -> None:
+    server = Server(established=range(100, 200))
+    assert all(server.admit(peer) for peer in (*range(NUM_SLOTS), *range(100, 100 + NUM_SLOTS)))
+    server.now_s += 10 * TURN_S
+    assert not any(server.admit(peer) for peer in range(100))
+
+
+def test_established_keys_that_take_turns_cannot_keep_another_out() -> None:
+    """Ten hostile keys ask every second, and always first."""
+    server = Server(established=range(100))
+    for second in range(round(20 * TURN_S)):
+        server.now_s = second
+        for hostile in range(10):
+            server.admit(hostile)
+        if server.admit(99):
+            return
+    pytest.fail("the honest guest was never served")
+
+
+def test_guest_uploads_in_proportion_to_its_download_unless_it_is_urgent() -> None:
+    server = Server(is_member=False)
+
+    def count_uploaded_bytes() -> int:
+        return PART_BYTES * sum(server.admit(1) for _ in range(1000))
+
+    assert count_uploaded_bytes() == FIRST_ALLOWANCE_BYTES
+    server.downloader.num_downloaded_bytes += 100 * PART_BYTES
+    assert count_uploaded_bytes() == pytest.approx(UPLOAD_RATIO * 100 * PART_BYTES, abs=PART_BYTES)
+    assert server.admit(1, is_urgent=True)
+
+
+@pytest.mark.parametrize(
+    ("peers", "evictable"), [("mmeessss", "ssss"), ("mmeeeees", "eeeees"), ("mmmmmmes", "mmmmmmes"), ("ssss", "ssss")]
+)
+def test_full_table_protects_members_and_then_established_guests(peers: str, evictable: str) -> None:
+    """Each letter is a member, an established guest or a stranger."""
+    found = list_evictable([letter.encode() for letter in peers], b"m".__eq__, b"e".__eq__)
+    assert b"".join(found).decode() == evictable
+
+
+@pytest.mark.parametrize("is_public", [True, False])
+def test_only_non_members_of_a_public_run_are_limited(is_public: bool) -> None:
+    blob = bytes(PART_BYTES)
+    request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
+
+    async def scenario() -> None:
+        async with Cluster(None, genesis=PUBLIC_GENESIS if is_public else GENESIS) as cluster:
+            node = await cluster.start(1)
+            node.ledger.store.blobs.put_verified(request.hash, blob)
+            replies = [await node.handler._answer(bytes([number]) * 32, request) for number in range(5)]
+            assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_SLOTS if is_public else 5)
+            assert isinstance(await node.handler._answer(cluster.genesis.founder, request), BlobPart)
+
+    run_in_virtual_time(scenario())
+
+
+@pytest.mark.parametrize("num_bytes", [100_000, 3 * PART_BYTES])
+def test_guest_finds_another_guest_while_the_sealer_is_busy(num_bytes: int) -> None:
+    blob = random.Random(0).randbytes(num_bytes)
+    digest = blake3(blob).digest()
+
+    def refuse(request: Message, reply: Message) -> Message:
+        return BUSY if isinstance(request, GetBlob) and isinstance(reply, BlobPart) else reply
+
+    async def scenario() -> None:
+        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
+            sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
+            sealer.ledger.store.blobs.put_verified(digest, blob)
+            other = await cluster.start(1, sealer, invite=None)
+            guest = await cluster.start(2, sealer, invite=None)
+            downloader = guest.context.downloader
+            sources = [sealer.transport.address]
+
+            # A blob that nobody has fails at once, and one that only a busy sealer has fails differently.
+            with pytest.raises(PeerUnreachable) as missing:
+                await asyncio.wait_for(downloader.download(bytes(32), num_bytes, sources), 1)
+            assert not isinstance(missing.value, PeerRefused)
+            with pytest.raises(PeerRefused):
+                await downloader.download(digest, num_bytes, sources)
+
+            download = asyncio.ensure_future(downloader.download(digest, num_bytes, sources))
+            await asyncio.sleep(compute_patience_s(num_bytes) / 8)
+            other.ledger.store.blobs.put_verified(digest, blob)
+            assert bytes(await download) == blob
+
+    run_in_virtual_time(scenario())
+
+
+def test_guest_waits_for_a_busy_delta_instead_of_downloading_the_chunks() -> None:
+    async def scenario() -> None:
+        refused = set[bytes]()
+
+        def refuse(request: Message, reply: Message) -> Message:
+            return BUSY if isinstance(request, GetBlob) and request.hash in refused else reply
+
+        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
+            sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
+            guest = await cluster.start(1, sealer, invite=None)
+            record, delta = make_update(0, 1, invite=None, run_id=cluster.run_id)
+            refused.add(record.body.delta_hash)
+            await sealer.publish(record, delta)
+            assert await sealer.sealer.seal()
+            await asyncio.sleep(60)
+            refused.clear()
+            await cluster.wait_until_equal(sealer, guest)
+            assert not guest.catch_up.started_from_snapshot
+
+    run_in_virtual_time(scenario())
+
+
+@pytest.mark.long
+def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None:
+    """The sizes and times are those of `10b`, but the model has only a few chunks."""
+
+    async def scenario() -> None:
+        async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
+            await swarm.add_guests(16)
+            for misconduct in MISCONDUCTS:
+                await swarm.start_node(prepare=misbehave(misconduct))
+            swarm.spawn(hold_slot(swarm, swarm.sealers[0].transport.address))
+            await swarm.seal_after_next_pool()
+            assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
+
+            assert swarm.worst_lag_s < ROUND_S / 2
+            assert swarm.num_snapshots == 1
+            transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
+            downloads = [transport.received_bytes["blob"] for transport in transports]
+            pool_bytes = 95e6
+            assert max(downloads) < 1.25 * swarm.num_pools * pool_bytes
+            assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2
+
+    with scale_limits():
+        run_in_virtual_time(scenario())
