@@ -10,13 +10,11 @@ The parts are:
     processes    six real guest processes and two sealers, one of which is killed
     traffic      a guest's traffic per day with `10b`, from the sizes of encoded updates and pools
     sealer       the share of a T4 sealer's time in that swarm, and its main memory
+    relaying     the lag and the traffic of that swarm, and how long a newcomer takes (simulated)
+    no_relaying  the same, if nodes download and upload as in a private run
+    bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
 
 The first four train for about 80 CPU minutes, and cache each run in benchmarks/results/public_run.
-- traffic: a guest's traffic per day with `10b`, from the sizes of encoded updates and pools.
-- sealer: the share of a T4 sealer's time in that swarm, and its main memory.
-- relaying: the lag and the traffic of that swarm in the simulator, and how long a newcomer takes (12 minutes).
-- no_relaying: the same swarm, if nodes download and upload as in a private run (3 minutes).
-- hostile_relays: a smaller swarm, in which strangers stall, lie, and occupy the sealers (1 minute).
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ from benchmarks.swarm.public_run_parts.losses import (
     measure_many_guests,
 )
 from benchmarks.swarm.public_run_parts.processes import measure_processes
-from benchmarks.swarm.public_run_parts.relaying import measure_hostile_relays, measure_no_relaying, measure_relaying
+from benchmarks.swarm.public_run_parts.relaying import measure_bad_guests, measure_no_relaying, measure_relaying
 
 PARTS: dict[str, Callable[[Report], None]] = {
     "guests": measure_guests,
@@ -48,7 +46,7 @@ PARTS: dict[str, Callable[[Report], None]] = {
     "sealer": measure_sealer,
     "relaying": measure_relaying,
     "no_relaying": measure_no_relaying,
-    "hostile_relays": measure_hostile_relays,
+    "bad_guests": measure_bad_guests,
 }
 """Each part is a function of a module in `public_run_parts`, and has a line in the docstring above.
 

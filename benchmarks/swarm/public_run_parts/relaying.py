@@ -196,7 +196,7 @@ def measure_no_relaying(report: Report) -> None:
     report.record("guests200.snapshots", outcome.num_snapshots, "downloads of all chunks", note="none is necessary")
 
 
-def measure_hostile_relays(report: Report) -> None:
+def measure_bad_guests(report: Report) -> None:
     outcome = simulate(Scenario(num_guests=24, num_rounds=4, seal_rounds=(1,), num_hostile=8))
     report_outcome(report, "guests24", outcome, max_daily_gb=None, max_lag_s=ROUND_S)
     report.at_most("guests24.snapshots", outcome.num_snapshots, "downloads of all chunks", target=0, note="one seal")

@@ -172,11 +172,11 @@ def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None
 
     async def scenario() -> None:
         async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
-            await swarm.add_guests(16)
+            await swarm.add_guests(20)
             for misconduct in MISCONDUCTS:
                 await swarm.start_node(prepare=misbehave(misconduct))
             swarm.spawn(hold_slot(swarm, swarm.sealers[0].transport.address))
-            await swarm.seal_after_next_pool()
+            await asyncio.wait_for(swarm.seal_after_next_pool(), 2 * ROUND_S)
             assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 
             assert swarm.worst_lag_s < ROUND_S / 2

@@ -161,13 +161,16 @@ class Service:
         )
 
     async def _serve_part(self, peer_id: bytes, request: GetBlob) -> Message:
-        if self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
-            # "Busy" tells the peer that asking again is worthwhile, so it must not be said of a missing blob.
-            if not self._ledger.store.blobs.has(request.hash):
-                return _refuse_missing(request.hash)
-            if not self._uploads.admit(peer_id, request.length, is_urgent=request.is_urgent):
-                return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
         async with self._limit_threads(peer_id):
+            if self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
+                # "Busy" tells the peer that asking again is worthwhile, so it must not be said of a missing blob.
+                try:
+                    total_bytes = await self._offload(self._ledger.store.blobs.size, request.hash)
+                except BlobMissing:
+                    return _refuse_missing(request.hash)
+                num_bytes = max(0, min(request.length, total_bytes - request.offset))
+                if not self._uploads.admit(peer_id, num_bytes, is_urgent=request.is_urgent):
+                    return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
             return await self._offload(self._read_part, request)
 
     def _read_part(self, request: GetBlob) -> Message:
