@@ -16,7 +16,7 @@ from spikemesh.errors import TransportError
 from spikemesh.notices import Code
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica
-from spikemesh.swarm.crdt.moderation import BanKey, Retract
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.sync.bucket import repair
 from spikemesh.swarm.sync.bucket.guests import MAX_RECEIPTS_BYTES
 from tests.support.sim.fixtures import peer_id
@@ -210,6 +210,23 @@ def test_lost_snapshot_that_no_deltas_replace_is_uploaded_by_a_node_that_never_s
         delete(path)
         await run.start(ADMIN)
         assert await run.poll(2, until=path.exists)
+
+    run_in_bucket(tmp_path, scenario)
+
+
+def test_admin_who_is_no_member_repairs_the_bucket(tmp_path: Path) -> None:
+    """No other node may have the files of a manifest that the admin has signed."""
+
+    async def scenario(run: BucketRun) -> None:
+        admin = await run.start(ADMIN)
+        await run.mesh.publish(ADMIN, 3)
+        await run.mesh.decide(AddSealer(peer_id(MEMBER)))
+        await run.mesh.decide(BanKey(admin.id))
+        await run.poll(2)
+        assert not admin.context.is_member
+        path = tmp_path / name_blob(admin.ledger.manifest.body.pages[0].hash)
+        flip(path)
+        assert await run.poll(1000, until=lambda: blake3(path.read_bytes()).hexdigest() == path.name)
 
     run_in_bucket(tmp_path, scenario)
 
