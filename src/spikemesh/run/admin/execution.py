@@ -59,7 +59,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         restore_point: The file name of a restore point (a saved older model) to return to.
         to_initial_weights: Whether to return to the initial weights.
         force: Whether to sign a history reset although that undoes a newer one, which this node has not adopted yet.
-        should_seal: Whether a sealer should validate guests and seal.
+        should_seal: Whether a sealer should pool the guests' updates and seal.
         precedes_decision: Whether this is the sync before a decision. It then fails if the node has no admin key.
     """
 
