@@ -13,12 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from benchmarks.common.report import RESULTS
 from benchmarks.model.support.gpu_counter import extrapolate_costs
 from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.sealer_plan import estimate_host_s
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
@@ -161,6 +163,47 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     assert result["text_bytes"] == 2 * result["num_tokens"] == 40e9
     assert run(*command, "--data", ".")[0] == run("plan", "--compression", "2")[0] == 2
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
+
+
+def test_a_guests_traffic_stops_growing_with_the_swarm() -> None:
+    few, many, huge = (plan(is_public=True, num_workers=count) for count in (2, 200, 2000))
+    assert few.timing.download_bytes_per_day < many.timing.download_bytes_per_day / 5
+    assert huge.timing.download_bytes_per_day == pytest.approx(many.timing.download_bytes_per_day, rel=0.01)
+    own_bytes_per_day = many.size.update_bytes * (1 + PROTOCOL_OVERHEAD) * 86_400 / many.timing.round_s
+    assert many.timing.upload_bytes_per_day - many.timing.download_bytes_per_day == pytest.approx(own_bytes_per_day)
+    assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf
+
+
+@pytest.mark.parametrize(("num_guests", "sealer_mbit"), [(200, 50), (200, 10), (600, 1000)])
+def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_mbit: float) -> None:
+    options = {"is_public": True, "num_workers": num_guests, "sealer_mbit": sealer_mbit}
+    needed = plan(**options)
+    fewer = plan(num_sealers=needed.num_needed_sealers - 1, **options)
+    assert needed.sealers.keeps_up and not fewer.sealers.keeps_up
+    assert fewer.sealers.interval_s < needed.sealers.interval_s
+
+
+def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
+    measured = {}
+    for part in ("traffic", "sealer"):
+        committed = json.loads((RESULTS / f"public_run.{part}.json").read_text())["results"]
+        measured |= {line["name"]: line["value"] for line in committed}
+    result = plan(is_public=True, num_sealers=3, dataset=estimate_plain_dataset(10**12))
+    assert result.size.update_bytes / 1e6 == pytest.approx(measured["traffic.update"], rel=0.02)
+    assert result.sealers.pool_bytes / 1e6 == pytest.approx(measured["traffic.pool"], rel=0.02)
+    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["traffic.download"], rel=0.02)
+    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["traffic.upload"], rel=0.02)
+    assert 100 * result.sealers.time_share == pytest.approx(measured["sealer.time_share"], rel=0.15)
+    assert 1e9 * estimate_host_s(1, 1 / 64, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
+
+
+def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
+    command = "plan", "--preset", "10b", "--workers", "200"
+    code, out, _ = run(*command, "--public", "--sealers", "1", "--sealer-mbit", "5")
+    assert code == 0 and "Each sealer" in out and "cannot keep up" in out
+    result = json.loads(run(*command, "--public", "--json")[1])
+    assert result["sealers"]["num_sealers"] == result["num_needed_sealers"]
+    assert run(*command, "--sealers", "3")[0] == run("plan", "--public")[0] == 2
 
 
 def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811

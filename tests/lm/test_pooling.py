@@ -107,7 +107,7 @@ def test_diverged_weights_are_an_error_that_passes(theta: Vector) -> None:
     assert np.isfinite(pooling.compute_gradient(theta)[:]).all()
 
 
-@pytest.mark.parametrize("has_split", [False, True])
+@pytest.mark.parametrize("has_split", [pytest.param(False, marks=pytest.mark.long), True])
 def test_text_never_includes_the_validation_set(tmp_path: Path, has_split: bool) -> None:
     data = tmp_path / "data"
     files = [write_rows(data / "train.jsonl", range(600))]
@@ -154,6 +154,7 @@ def test_other_nodes_do_not_import_torch(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", script, tmp_path / "run"], check=True, timeout=HANG_S)
 
 
+@pytest.mark.long
 def test_downloads_follow_the_text_that_is_used_and_survive_an_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

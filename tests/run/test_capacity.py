@@ -14,7 +14,7 @@ from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_footprint
 from spikemesh.notices import Code
-from spikemesh.run.capacity import Footprint, check_join
+from spikemesh.run.capacity import Footprint, check_join, check_pooling
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.units import format_bytes
@@ -111,6 +111,15 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
     set_free_bytes(monkeypatch, TINY.initial_bytes)
     with pytest.raises(StoreFull, match=r"a worker needs .* another disk\.$"):
         check_join(founder.path, genesis, state_bytes=0, config=NodeConfig())
+
+
+def test_a_sealer_is_warned_if_its_batches_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    follower = Footprint(TINY.num_parameters, TINY.topk_fraction)
+    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + follower.estimate_pooling_bytes()
+    for free_bytes, is_warned in ((needed_bytes, False), (needed_bytes - 1, True)):
+        set_free_bytes(monkeypatch, free_bytes)
+        warning = check_pooling(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())
+        assert (warning is not None) == is_warned
 
 
 @pytest.mark.parametrize("settings", [{"outer": {"topk_fraction": 2.0}}, {"outer": {"topk_fraction": "all"}}])

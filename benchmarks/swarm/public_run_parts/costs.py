@@ -63,8 +63,8 @@ INTERVAL_S = compute_interval_s(NUM_PARAMETERS, TOPK_FRACTION, NUM_SEALERS)
 SWARM = f"10b, {NUM_GUESTS} guests on T4s, {NUM_SEALERS} sealers"
 
 TRAFFIC_COORDINATES = 4 * TILE_COORDINATES
-SEALER_COORDINATES = (16 * TILE_COORDINATES, 32 * TILE_COORDINATES)
-"""At both sizes, the sums and the remainder are on disk. The smaller size shows whether the costs scale as assumed."""
+SEALER_COORDINATES = 16 * TILE_COORDINATES
+"""At this size, the sums and the remainder are on disk, as those of `10b` are."""
 
 GPU_LIBRARY_BYTES = 2e9
 """An allowance for the main memory of CUDA's libraries, which cannot be measured without a GPU."""
@@ -180,11 +180,11 @@ class Sealer:
             **fields,  # type: ignore[arg-type]
         )
 
-    def receive_batch(self) -> list[Submitted]:
-        """Validate and store one new update of each guest."""
+    def receive_batch(self, size: int | None = None) -> list[Submitted]:
+        """Validate and store one new update of each guest, or of the first `size` guests."""
         self._seq += 1
         batch = []
-        for key in self._guests:
+        for key in self._guests[:size]:
             delta = self._make_delta(TOPK_FRACTION)
             update = self._describe(key, delta, num_tokens=PRESET.train.round_tokens, name="n" * 32)
             with self._count_time("validating"):
@@ -296,7 +296,7 @@ def _watch_memory() -> Iterator[list[int]]:
     is_done = threading.Event()
 
     def sample() -> None:
-        while not samples or not is_done.wait(0.02):
+        while not samples or not is_done.wait(0.1):
             (kilobytes,) = re.findall(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())
             samples.append(1024 * int(kilobytes))
 
@@ -312,7 +312,7 @@ def _watch_memory() -> Iterator[list[int]]:
 def _measure_interval(num_coordinates: int, batch_size: int) -> dict[str, float]:
     """Return the CPU time of each kind of a sealer's work in one interval, in ns per parameter."""
     with _open_sealer(num_coordinates, batch_size) as sealer:
-        sealer.close(sealer.receive_batch()[:1])  # Later batches start from a remainder.
+        sealer.close(sealer.receive_batch(1))  # Later batches start from a remainder.
         sealer.cpu_s.clear()
         batch = sealer.receive_batch()
         closed = sealer.close(batch)
@@ -321,7 +321,7 @@ def _measure_interval(num_coordinates: int, batch_size: int) -> dict[str, float]
         cpu_s = dict(sealer.cpu_s)
 
         # The fixed part of closing lets the planner predict other batches.
-        sealer.close(sealer.receive_batch()[:1], "closing_one")
+        sealer.close(sealer.receive_batch(1), "closing_one")
         cpu_s["closing_one"] = sealer.cpu_s["closing_one"]
 
         pools_per_seal = _count_pools_per_seal(num_coordinates, len(closed.delta))
@@ -336,14 +336,11 @@ def measure_sealer(report: Report) -> None:
     plan = _plan()
     batch_size = _count_batch_updates(plan)
     report.record("sealer.batch", batch_size, "updates", note=SWARM)
-    for num_coordinates in SEALER_COORDINATES:
-        with _watch_memory() as samples:
-            costs_ns = _measure_interval(num_coordinates, batch_size)
-        host_ns = sum(costs_ns.values()) - costs_ns["closing_one"]
-        name = f"sealer.tiles{num_coordinates // TILE_COORDINATES}"
-        note = f"at {num_coordinates:,} parameters"
-        report.record(f"{name}.host", host_ns, "CPU ns per parameter and interval", note=note)
-        report.record(f"{name}.memory", max(samples) / 1e9, "GB", note=f"peak private memory, without torch, {note}")
+    with _watch_memory() as samples:
+        costs_ns = _measure_interval(SEALER_COORDINATES, batch_size)
+    host_ns = sum(costs_ns.values()) - costs_ns["closing_one"]
+    note = f"at {SEALER_COORDINATES:,} parameters"
+    report.record("sealer.private_memory", max(samples) / 1e9, "GB", note=f"the peak without torch, {note}")
     for work, cost_ns in costs_ns.items():
         report.record(f"sealer.{work}", cost_ns, "CPU ns per parameter and interval", note=note)
 

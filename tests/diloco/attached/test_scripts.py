@@ -204,7 +204,7 @@ def test_later_evaluation_does_not_make_borrowed_weights_count(tmp_path: Path, m
             loop.train(4)
         learner = swarm._node.learner
         with ThreadPoolExecutor(1) as thread:
-            loss = thread.submit(learner.evaluate, learner.outer.merged)  # As a sealer does to judge a guest.
+            loss = thread.submit(learner.evaluate, learner.outer.merged)  # As a job does to check its update.
             hang.wait_until(lambda: learner.loss_requests._requests, lambda: "no request")
             loop.idle_until(loss.done)
         loop.train(4)

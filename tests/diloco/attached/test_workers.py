@@ -27,7 +27,7 @@ from spikemesh.swarm.codec import BlobPart, decode_message
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
 from tests import hang
-from tests.diloco.attached.support import LOOPBACK, Loop, get_relative_error, make_model
+from tests.diloco.attached.support import LOOPBACK, Loop, make_model
 from tests.support.deltas import decode_delta
 from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
@@ -288,22 +288,3 @@ def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> No
         first.train(4)
     with second.attach(swarm.invite(), folder=tmp_path / "second", buckets=buckets):
         assert torch.equal(second.weights, first.weights)
-
-
-@pytest.mark.long
-def test_guest_is_judged_by_evaluate_and_never_waits_for_the_admin(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    admin, guest = (Loop(make_model(seed)) for seed in range(2))
-    for loop in (admin, guest):
-        loop.model.register_buffer("count", torch.zeros(()))
-    with admin.attach(tmp_path / "admin", public=True, evaluate=admin.compute_loss, sync_every=1 << 20) as swarm:
-        visit = guest.attach(swarm.invite(), folder=tmp_path / "guest", exit_timeout_s=0)
-        guest.model.count += 1  # A sealer would refuse an update with buffers.
-        guest.train(20)  # The admin's loop takes no step meanwhile, so there is no verdict.
-        admin.idle_until(lambda: bool(swarm.run.log()))
-        assert swarm.run.log()[0].is_guest and swarm.run.log()[0].loss_change_nats < 0
-    guest.train(20)
-    trained = guest.weights
-    visit.close()
-    assert get_relative_error(guest.weights, trained) < 0.2 and find_logged(caplog, Code.LAST_ROUND_UNPUBLISHED)
