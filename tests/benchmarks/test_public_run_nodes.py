@@ -15,15 +15,17 @@ pytestmark = pytest.mark.long
 
 
 def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -> None:
-    figures = run_in_virtual_time(run_flood(num_keys=2 * MAX_NEW_KEYS, num_established=3, num_newcomers=2, num_rounds=20))
+    figures = run_in_virtual_time(
+        run_flood(num_keys=2 * MAX_NEW_KEYS, num_established=3, num_newcomers=2, num_rounds=20)
+    )
     assert figures.num_used >= 0.9 * figures.num_submitted
     assert figures.newcomer_waits
     assert figures.max_queued <= MAX_NEW_KEYS + 2 * 3
 
 
-def test_guests_finish_a_run_although_their_sealer_is_killed(tmp_path: Path) -> None:
+def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> None:
     """How long guests idle depends on the machine, so tests/swarm/roles/test_pooler.py checks that in virtual time."""
-    figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=2, num_rounds=10)
+    figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=1, num_rounds=30)
     assert figures.num_digests == 1
     assert figures.num_credited_after_kill == figures.num_moved
     assert figures.losses_bpb[-1] < figures.losses_bpb[0]

@@ -9,19 +9,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from spikemesh.notices import Code
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.pooling import QUIET_UNREACHABLE_S
+from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_INTERVAL_S
 from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
 from spikemesh.swarm.roles.submitter import rank_sealers
+from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
 from tests.support.sim.disk import MemoryBlobs
-from tests.support.sim.fixtures import peer_id
+from tests.support.sim.fixtures import make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -155,6 +158,18 @@ def test_guest_moves_to_the_second_sealer_and_back(backend: str, trouble: str) -
         assert Code.POOLING_PAUSED not in find_codes(first)
 
     run_public(backend, scenario)
+
+
+def test_guest_cannot_set_buffers() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        node = await mesh.join(GUEST, invite=None)
+        delta = make_delta_with(make_buffers(var=8).encode(), 0)
+        await node.submitter.add(*make_update(GUEST, 1, delta=delta, invite=None, run_id=mesh.run_id))
+        await mesh.clock.sleep(ROUND_S)
+        assert node.submitter.totals.last_reason == Rejection.INVALID and not list_pools(sealer)
+
+    run_public("gossip", scenario, replace(BUFFER_GENESIS, is_public=True))
 
 
 def test_batch_outlasts_a_short_outage() -> None:

@@ -15,6 +15,7 @@ import pytest
 from spikemesh.diloco.rounds.regressions import Regression
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     DatasetStatistics,
@@ -61,6 +62,13 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         role="revoked",
         invite=name,
         sealing=make_troubled_sealing(name),
+        guest=GuestStatistics(
+            num_credited_updates=21, num_credited_tokens=10**9, num_submitted=30, num_unused=9, last_reason="copy"
+        ),
+        pooling=PoolingStatistics(
+            num_guests=200,
+            screened=(ScreenedGuest(id=AUTHOR, name="\x1b[2J\n", reputation=-0.75, num_rejected=5, reason="empty"),),
+        ),
         budget_bytes=4 * 10**9,
         unsealed_bytes=10**9,
         num_reversible=7,
@@ -70,7 +78,7 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             make_statistics().worker,
             num_unpublished=2,
             notices=(
-                Notice(Code.UPDATE_NOT_MERGED, "info", "refused: \x1b[2J" + "r" * 90),
+                Notice(Code.UPDATE_NOT_MERGED, "info", "withheld: \x1b[2J" + "r" * 90),
                 Regression(best_loss=1.0, loss=2.0, num_others=1, names=(name,)).describe(BITS_PER_BYTE, Path("run")),
             ),
         ),
@@ -109,6 +117,8 @@ def test_output_wraps_without_truncation(
         "d" * 90 + "(1.00MB",
         "2.00epochs",
         "3.00MB",
+        "21updates",
+        "-0.75",
         "[/red]" + "W" * 26,
         "risenfrom1.443bpbto2.885bpb",
         "spikerate0.093",

@@ -21,7 +21,7 @@ from spikemesh.errors import BlobMissing, InvalidData, SpikemeshError, StoreCorr
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import PackedDelta, Receipt, Rejection, decode_record, open_delta, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, RecordSet, Replica, ResetRef, Update, derive_pool_key
+from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_interval_s
 from spikemesh.swarm.pooling.model import PoolingModel
@@ -155,7 +155,10 @@ class Pooler:
     async def _follow(self) -> _Screening:
         """Bring the aggregator and the queue up to date with the run. The caller must hold the lock."""
         context = self._context
-        screening = self._screening or await context.offload(_Screening, context, self._model)
+        screening = self._screening
+        if screening is None:
+            screening = await context.offload(_Screening, context, self._model)
+        assert screening is not None
         await context.offload(screening.observe, context.ledger.records)
         self._screening = screening
 
@@ -323,7 +326,7 @@ class _Screening:
     def observe(self, records: RecordSet) -> None:
         """Show the aggregator those of the newest updates that it has not seen."""
         limit = min(MAX_OBSERVED, max(len(records.unsealed), len(records) - self._num_sealed))
-        new = []
+        new = list[Record]()
         with contextlib.suppress(BlobMissing, StoreCorrupt):  # A newer manifest may have replaced a page.
             new.extend(record for record in records.iter_newest(limit) if record.id not in self._observed_ids)
         self._num_sealed = len(records.manifest.history)
