@@ -284,7 +284,9 @@ class AttachedModel:
         """Return the user's `sample_loss` for each seed, without affecting the training that it interrupts."""
         self._command("losses", " ".join(map(str, seeds)))
         with self._preserve_training_state(), torch.no_grad():
-            return [float(self._call_sample_loss(seed)) for seed in seeds]
+            losses = [float(self._call_sample_loss(seed)) for seed in seeds]
+        self._reshard()
+        return losses
 
     def compute_gradient(self, seeds: Sequence[int]) -> dict[str, Tensor]:
         """Return the mean gradient of `sample_loss` for each trainable parameter, on the CPU.
