@@ -32,7 +32,7 @@ CLOSE_S_PER_PARAMETER = 105e-9
 CLOSE_S_PER_VALUE = 375e-9
 """Closing a batch takes some passes over the model, and time to validate, score and add each value in the batch."""
 POOL_S_PER_PARAMETER = 30e-9
-"""The time for merging and sealing one pool. `python -m benchmarks public_run --part sealer` measures all three."""
+"""The time for merging and sealing one pool. The benchmark `public_run` measures all three."""
 
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
