@@ -22,7 +22,7 @@ from spikemesh.swarm.pooling.limits import compute_interval_s
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.uploads import Uploads
 from tests.support.sim import run_in_virtual_time
-from tests.support.sim.hostile_guests import MISCONDUCTS, hold_connection, hold_slot, misbehave
+from tests.support.sim.hostile_guests import MISCONDUCTS, hold_connection, hold_permit, misbehave
 from tests.support.sim.public_swarm import (
     NUM_COORDINATES,
     NUM_SEALERS,
@@ -108,7 +108,7 @@ async def attack(swarm: PublicSwarm, num_hostile: int) -> None:
     for number in range(num_hostile):
         await swarm.start_node(prepare=misbehave(MISCONDUCTS[number % len(MISCONDUCTS)]))
     for sealer in swarm.sealers * 4:
-        swarm.spawn(hold_slot(swarm, sealer.transport.address))
+        swarm.spawn(hold_permit(swarm, sealer.transport.address))
     for _ in range(NUM_FLOODING_KEYS):
         swarm.spawn(hold_connection(swarm, swarm.sealers[0].transport.address, FLOOD_PERIOD_S))
 
@@ -191,9 +191,13 @@ def measure_relaying(report: Report) -> None:
 
 
 def measure_no_relaying(report: Report) -> None:
-    outcome = simulate(Scenario(num_guests=200, num_rounds=2, seal_rounds=(1,), has_relaying=False))
-    report_outcome(report, "guests200", outcome, max_daily_gb=None, max_lag_s=None)
-    report.record("guests200.snapshots", outcome.num_snapshots, "downloads of all chunks", note="none is necessary")
+    """Play only one round, because the congested links make each further one take many minutes to simulate."""
+    outcome = simulate(Scenario(num_guests=200, num_rounds=1, has_relaying=False))
+    note = f"on average, of the {outcome.num_pools} pools of the first round"
+    report.record("guests200.merged", outcome.num_merged, "pools per guest", note=note)
+    report.record("guests200.worst_lag", outcome.worst_lag_s, "s", note="when the simulation ends")
+    note = "a sealer has downloaded them"
+    report.record("guests200.delivered_updates", outcome.delivered_share, "of the guests' updates", note=note)
 
 
 def measure_bad_guests(report: Report) -> None:

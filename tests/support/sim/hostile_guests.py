@@ -77,7 +77,7 @@ async def _ask(transport: LimitedTransport, victim: PeerAddress, request: Messag
         await transport.request(victim, encode_message(request), timeout_s=60.0, max_reply_bytes=1 << 30)
 
 
-async def hold_slot(swarm: PublicSwarm, victim: PeerAddress) -> None:
+async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
     """Download the same part of the initial weights forever, and claim that it is urgent."""
     transport = await _connect(swarm)
     request = GetBlob(hash=GENESIS.init_hash, offset=0, length=multipart.PART_BYTES, is_urgent=True)

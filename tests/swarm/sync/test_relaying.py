@@ -15,12 +15,12 @@ from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
-from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_SLOTS, TURN_S, UPLOAD_RATIO, Uploads
+from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_update
 from tests.support.sim.guests import PUBLIC_GENESIS
-from tests.support.sim.hostile_guests import MISCONDUCTS, hold_slot, misbehave
+from tests.support.sim.hostile_guests import MISCONDUCTS, hold_permit, misbehave
 from tests.support.sim.public_swarm import ROUND_S, PublicSwarm, scale_limits
 from tests.swarm.hostile.test_followers import rewrite_replies
 from tests.swarm.node.cluster import Cluster
@@ -45,9 +45,9 @@ class Server:
         return self._uploads.admit(peer.to_bytes(32), num_bytes, is_urgent=is_urgent)
 
 
-def test_slots_are_bounded_and_are_freed_when_the_replies_have_arrived() -> None:
+def test_permits_are_bounded_and_are_freed_when_the_replies_have_arrived() -> None:
     server = Server()
-    assert sum(server.admit(peer, is_urgent=True) for peer in range(100)) == NUM_SLOTS
+    assert sum(server.admit(peer, is_urgent=True) for peer in range(100)) == NUM_PERMITS
     assert server.admit(100, num_bytes=1000)
     server.now_s += 10
     assert server.admit(0) and not server.admit(100)
@@ -58,7 +58,7 @@ def test_slots_are_bounded_and_are_freed_when_the_replies_have_arrived() -> None
 
 def test_established_guest_displaces_strangers_but_not_the_reverse() -> None:
     server = Server(established=range(100, 200))
-    assert all(server.admit(peer) for peer in (*range(NUM_SLOTS), *range(100, 100 + NUM_SLOTS)))
+    assert all(server.admit(peer) for peer in (*range(NUM_PERMITS), *range(100, 100 + NUM_PERMITS)))
     server.now_s += 10 * TURN_S
     assert not any(server.admit(peer) for peer in range(100))
 
@@ -75,7 +75,7 @@ def test_established_keys_that_take_turns_cannot_keep_another_out() -> None:
     pytest.fail("the honest guest was never served")
 
 
-def test_guest_uploads_in_proportion_to_its_download_unless_it_is_urgent() -> None:
+def test_guest_uploads_as_much_as_it_downloads_unless_it_is_urgent() -> None:
     server = Server(is_member=False)
 
     def count_uploaded_bytes() -> int:
@@ -83,7 +83,7 @@ def test_guest_uploads_in_proportion_to_its_download_unless_it_is_urgent() -> No
 
     assert count_uploaded_bytes() == FIRST_ALLOWANCE_BYTES
     server.downloader.num_downloaded_bytes += 100 * PART_BYTES
-    assert count_uploaded_bytes() == pytest.approx(UPLOAD_RATIO * 100 * PART_BYTES, abs=PART_BYTES)
+    assert count_uploaded_bytes() == 100 * PART_BYTES
     assert server.admit(1, is_urgent=True)
 
 
@@ -106,7 +106,7 @@ def test_only_non_members_of_a_public_run_are_limited(is_public: bool) -> None:
             node = await cluster.start(1)
             node.ledger.store.blobs.put_verified(request.hash, blob)
             replies = [await node.handler._answer(bytes([number]) * 32, request) for number in range(5)]
-            assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_SLOTS if is_public else 5)
+            assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_PERMITS if is_public else 5)
             assert isinstance(await node.handler._answer(cluster.genesis.founder, request), BlobPart)
 
     run_in_virtual_time(scenario())
@@ -175,7 +175,7 @@ def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None
             await swarm.add_guests(20)
             for misconduct in MISCONDUCTS:
                 await swarm.start_node(prepare=misbehave(misconduct))
-            swarm.spawn(hold_slot(swarm, swarm.sealers[0].transport.address))
+            swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
             await asyncio.wait_for(swarm.seal_after_next_pool(), 2 * ROUND_S)
             assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 

@@ -126,7 +126,7 @@ class RelayedDownload(MultipartDownload):
     """A guest's download of a blob that has several parts.
 
     A *lane* finds a peer, downloads from it until it fails or is busy, and then finds the next. There is only one lane
-    while the download is fast, because each takes one of the swarm's upload slots. Further lanes get past peers that
+    while the download is fast, because each takes one of the swarm's upload permits. Further lanes get past peers that
     are slow, or that stall on purpose.
     """
 

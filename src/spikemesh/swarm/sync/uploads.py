@@ -1,8 +1,8 @@
 """Decide which non-members a node of a public run uploads to, and which it tells that it is busy.
 
 If a sealer served all guests at once, each would get so little of its link that all requests would time out. A node
-therefore has only a few *upload slots*. A guest that finishes quickly can pass the blob on, so the number of sources
-doubles again and again. A guest also uploads little more than it downloads, which spreads the traffic evenly.
+therefore has only a few *upload permits*. A guest that finishes quickly can pass the blob on, so the number of sources
+doubles again and again. A guest also uploads no more than it downloads, which spreads the traffic evenly.
 `relaying` is the side that downloads. See docs/design/pooling.md.
 """
 
@@ -15,20 +15,17 @@ from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.transport import Transport
 from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 
-NUM_SLOTS = 2
+NUM_PERMITS = 2
 """The number of non-members that a node uploads to at a time. The second keeps the link busy if the first is slow."""
 
 LINGER_BYTES_PER_S = 1 << 20
-"""A peer keeps its slot for as long as its last request would take at this speed, so that it can send the next one."""
+"""A peer keeps its permit for as long as its last request would take at this speed, so that it can ask again."""
 
 TURN_S = 60.0
-"""A peer loses its slot to an equal that has held this node's slots for this much less time."""
+"""A peer loses its permit to an equal that has held this node's permits for this much less time."""
 
 FORGET_AFTER_S = 3600.0
-"""How often a node forgets for how long each established guest has held its slots."""
-
-UPLOAD_RATIO = 1.05
-"""The bytes that a guest may upload to other non-members for each byte that it downloads."""
+"""How often a node forgets for how long each established guest has held its permits."""
 
 FIRST_ALLOWANCE_BYTES = 64 << 20
 MAX_ALLOWANCE_BYTES = 512 << 20
@@ -36,23 +33,23 @@ MAX_ALLOWANCE_BYTES = 512 << 20
 
 
 @dataclass
-class _Slot:
+class _Permit:
     taken_s: float
     reserved_until_s: float
 
 
 class Uploads:
-    """The upload slots of a node, and the *allowance* of a guest, which is how much more it is willing to upload."""
+    """The upload permits of a node, and the *allowance* of a guest, which is how much more it is willing to upload."""
 
     def __init__(self, context: NodeContext, peers: PeerTable, transport: Transport) -> None:
         self._context = context
         self._is_established = peers.is_established
         self._transport = transport
-        self._slots: dict[bytes, _Slot] = {}
+        self._permits: dict[bytes, _Permit] = {}
         self._earlier_use_s: dict[bytes, float] = {}
-        """For how long established guests have held slots before. Other keys are free, so theirs means nothing."""
+        """For how long established guests have held permits before. Other keys are free, so theirs means nothing."""
         self._forget_at_s = 0.0
-        self._allowance_bytes = float(FIRST_ALLOWANCE_BYTES)
+        self._allowance_bytes = FIRST_ALLOWANCE_BYTES
         self._credited_bytes = 0
 
     def admit(self, peer_id: bytes, num_bytes: int, *, is_urgent: bool) -> bool:
@@ -62,48 +59,48 @@ class Uploads:
             is_urgent: Whether the peer has waited for so long that the allowance must give way. Peers that download in
                 order to use up everybody's allowance could otherwise stop the run.
         """
-        if num_bytes <= SMALL_MESSAGE_BYTES and peer_id not in self._slots:
+        if num_bytes <= SMALL_MESSAGE_BYTES and peer_id not in self._permits:
             return True  # A refusal and a second request would cost almost as much.
         self._credit_downloads()
         if self._allowance_bytes <= 0 and not is_urgent and not self._context.is_member:
             return False
 
         now_s = self._context.clock.monotonic_s()
-        slot = self._slots.get(peer_id)
-        if slot is None or self._is_abandoned(peer_id, now_s):
+        permit = self._permits.get(peer_id)
+        if permit is None or self._is_abandoned(peer_id, now_s):
             if not self._make_room(peer_id, now_s):
                 return False
-            slot = _Slot(taken_s=now_s, reserved_until_s=now_s)
-            self._slots[peer_id] = slot
-        slot.reserved_until_s = max(slot.reserved_until_s, now_s + num_bytes / LINGER_BYTES_PER_S)
+            permit = _Permit(taken_s=now_s, reserved_until_s=now_s)
+            self._permits[peer_id] = permit
+        permit.reserved_until_s = max(permit.reserved_until_s, now_s + num_bytes / LINGER_BYTES_PER_S)
         self._allowance_bytes = max(self._allowance_bytes - num_bytes, -MAX_ALLOWANCE_BYTES)
         return True
 
     def _credit_downloads(self) -> None:
         downloaded_bytes = self._context.downloader.num_downloaded_bytes
-        earned_bytes = UPLOAD_RATIO * (downloaded_bytes - self._credited_bytes)
+        earned_bytes = downloaded_bytes - self._credited_bytes
         self._allowance_bytes = min(self._allowance_bytes + earned_bytes, MAX_ALLOWANCE_BYTES)
         self._credited_bytes = downloaded_bytes
 
     def _is_abandoned(self, holder: bytes, now_s: float) -> bool:
-        return now_s >= self._slots[holder].reserved_until_s and not self._transport.is_sending(holder)
+        return now_s >= self._permits[holder].reserved_until_s and not self._transport.is_sending(holder)
 
     def _make_room(self, peer_id: bytes, now_s: float) -> bool:
-        """Free the abandoned slots, or else one whose holder must give way to `peer_id`. Return whether one is free."""
+        """Free the abandoned permits, or one whose holder must give way to `peer_id`. Return whether one is free."""
         if now_s >= self._forget_at_s:
             self._earlier_use_s.clear()
             self._forget_at_s = now_s + FORGET_AFTER_S
-        for holder in list(self._slots):
+        for holder in list(self._permits):
             if self._is_abandoned(holder, now_s):
-                self._release(holder, self._slots[holder].reserved_until_s)
-        if len(self._slots) < NUM_SLOTS:
+                self._release(holder, self._permits[holder].reserved_until_s)
+        if len(self._permits) < NUM_PERMITS:
             return True
 
         # An established guest outranks all other keys. Among equals, whoever has had the least comes first.
         def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, float]:
             return self._is_established(key), -self._earlier_use_s.get(key, 0.0) - current_use_s
 
-        ranks = {holder: compute_rank(holder, now_s - slot.taken_s) for holder, slot in self._slots.items()}
+        ranks = {holder: compute_rank(holder, now_s - permit.taken_s) for holder, permit in self._permits.items()}
         lowest = min(ranks, key=ranks.__getitem__)
         if compute_rank(peer_id, TURN_S) <= ranks[lowest]:
             return False
@@ -111,6 +108,6 @@ class Uploads:
         return True
 
     def _release(self, holder: bytes, end_s: float) -> None:
-        slot = self._slots.pop(holder)
+        permit = self._permits.pop(holder)
         if self._is_established(holder):
-            self._earlier_use_s[holder] = self._earlier_use_s.get(holder, 0.0) + end_s - slot.taken_s
+            self._earlier_use_s[holder] = self._earlier_use_s.get(holder, 0.0) + end_s - permit.taken_s
