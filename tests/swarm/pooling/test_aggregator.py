@@ -110,6 +110,19 @@ def test_a_few_huge_gradients_do_not_decide_a_score() -> None:
     assert closed.rejections == (None,)
 
 
+def test_a_pool_does_not_climb_a_steep_slope() -> None:
+    run = ToyRun()
+    changes = run.train()
+    changes[:3] = 0.1
+    gradient = run.theta.copy()
+    gradient[:3] = [50.0, -50.0, 1.0]
+    run.sealer = run.make_sealer(compute_gradient=lambda _: gradient)
+    update = run.submit(0, changes)
+    expected = get_values(update) / 4
+    expected[0] = 0
+    np.testing.assert_allclose(run.get_published_sum(run.close([update])), expected, atol=1e-7)
+
+
 def test_nearly_empty_updates_earn_no_tokens() -> None:
     run = ToyRun()
     run.establish(range(4))

@@ -24,7 +24,7 @@ from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.pooling.remainder import Remainder, WeightsWithPool
 from spikemesh.swarm.pooling.reputations import Reputations
-from spikemesh.swarm.pooling.screening import MAX_SCORE, Measurement, is_harmful, measure_updates
+from spikemesh.swarm.pooling.screening import MAX_SCORE, Measurement, Slopes, is_harmful
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -145,7 +145,7 @@ class Aggregator:
         reputations = self._reputations.copy()
 
         self._reject_copies(candidates, reputations)
-        self._score(_get_unrejected(candidates), theta, reputations)
+        slopes = self._score(_get_unrejected(candidates), theta, reputations)
         reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
         norms = self._reject_useless(_get_unrejected(candidates), reputations)
         _reject_excess(_get_unrejected(candidates), reputations, max_tokens)
@@ -155,7 +155,9 @@ class Aggregator:
         delta: Blob = b""
         loss_change = None
         if used:
-            remainder, pool = self._add_up(used, num_workers, norms.typical)
+            assert slopes is not None
+            remainder, pool = self._add_up(used, slopes, num_workers, norms.typical)
+            del slopes  # The model may need the gradient's memory to compare the losses.
             loss_change = self._test_pool(pool, theta)
             if loss_change is None:
                 _withhold(used, reputations)
@@ -195,22 +197,22 @@ class Aggregator:
                 reputations.used_elsewhere.remove(candidate.key)
                 candidate.rejection = Rejection.COPY
 
-    def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> None:
-        """Measure all updates with one gradient, and add their scores to their authors' reputations."""
+    def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> Slopes | None:
+        """Add the updates' scores to their authors' reputations. Return the gradient, unless no update is left."""
         if not candidates:
-            return
-        gradient = self._model.compute_gradient(theta)
-        deltas = [candidate.open_delta for candidate in candidates]
-        measurements = measure_updates(deltas, gradient, self._model.lr_multipliers, self._fixed_point_exponent)
-        if measurements is None:  # The merged model is broken, which says nothing about these guests.
+            return None
+        slopes = Slopes(self._model.compute_gradient(theta), self._model.lr_multipliers)
+        if not slopes.is_finite:  # The merged model is broken, which says nothing about these guests.
             _reject(candidates, Rejection.WITHHELD)
-            return
+            return None
+        measurements = slopes.measure([candidate.open_delta for candidate in candidates], self._fixed_point_exponent)
         min_values = MIN_VALUES_RATIO * self._model.topk_fraction * self._num_coordinates
         for candidate, measurement in zip(candidates, measurements, strict=True):
             candidate.measurement = measurement
             if measurement.num_values < min_values:
                 candidate.rejection = Rejection.EMPTY
             reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
+        return slopes
 
     def _reject_useless(self, candidates: Sequence[_Candidate], reputations: Reputations) -> RecentNorms:
         """Reject the updates of keys with a low reputation, and tiny updates. Return the norms with this batch's."""
@@ -229,7 +231,9 @@ class Aggregator:
                 candidate.rejection = Rejection.EMPTY
         return norms
 
-    def _add_up(self, used: Sequence[_Candidate], num_workers: int, typical_norm: float) -> tuple[Remainder, Blob]:
+    def _add_up(
+        self, used: Sequence[_Candidate], slopes: Slopes, num_workers: int, typical_norm: float
+    ) -> tuple[Remainder, Blob]:
         """Clip, weight and add the updates to a copy of the remainder. Return what is left of it, and the pool."""
         num_updates = Counter(candidate.key for candidate in used)
         # The records do not show the keys that this pool is the first to list. And a guest has not seen its own
@@ -247,6 +251,7 @@ class Aggregator:
 
         remainder = Remainder(self._num_coordinates, self._fixed_point_exponent, self._scratch_folder, self.remainder)
         remainder.add([candidate.open_delta for candidate in used], factors)
+        remainder.drop_overshoot(slopes)
         fraction = compute_pool_fraction(self._model.topk_fraction)
         min_value = MIN_POOLED_RATIO * float(np.median(typical_values))
         return remainder, remainder.extract_pool(fraction, min_value, self._model.lr_multipliers)

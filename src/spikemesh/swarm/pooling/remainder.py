@@ -15,6 +15,7 @@ import numpy as np
 
 from spikemesh.swarm.codec import DENSE, PackedDelta, QuantizedDelta, TiledTopK, compress, encode_tiles
 from spikemesh.swarm.pooling.deltas import Floats, OpenDelta, iter_passes, read_tile
+from spikemesh.swarm.pooling.screening import Slopes
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, count_chunks, divide_by_lr, iter_tiles
 from spikemesh.utils.files.scratch import Blob, Scratch
 
@@ -54,6 +55,17 @@ class Remainder:
             for position, delta in group.items():
                 sent = read_tile(delta, span, self._fixed_point_exponent)
                 values[sent.indices] += np.float32(factors[position]) * sent.values
+            self._write(span, values)
+
+    def drop_overshoot(self, slopes: Slopes) -> None:
+        """Forget the values that would climb a steep slope of the loss.
+
+        All guests correct the same steep parameters, and go on doing so until a pool shows them the result. The later
+        corrections arrive when that parameter has passed its best value, and would make it oscillate.
+        """
+        for span in iter_tiles(self._num_coordinates):
+            values = self.read(span)
+            values[slopes.find_overshoot(span, values)] = 0
             self._write(span, values)
 
     def extract_pool(self, fraction: float, min_value: float, lr_multipliers: Sequence[LrMultiplier]) -> Blob:

@@ -15,10 +15,10 @@ import numpy.typing as npt
 from spikemesh.swarm.pooling.deltas import Floats, OpenDelta, iter_passes, read_tile
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles
 
-MAX_SLOPE_RATIO = 10.0
-"""Each value of the gradient is capped at this multiple of the mean magnitude (both times the learning rate).
+STEEP_RATIO = 10.0
+"""A value of the gradient is *steep* above this multiple of the mean magnitude, both times their learning rates.
 
-Otherwise a few parameters with huge gradients, such as a gain, would decide every score by their signs.
+Scores cap steep values, because a few parameters, such as gains, would otherwise decide every score by their signs.
 """
 
 MAX_SCORE = 3.0
@@ -57,37 +57,47 @@ class Measurement:
         return max(-MAX_SCORE, min(self.descent / math.sqrt(self.variance), MAX_SCORE))
 
 
-def measure_updates(
-    deltas: Sequence[OpenDelta], gradient: Vector, lr_multipliers: Sequence[LrMultiplier], fixed_point_exponent: int
-) -> list[Measurement] | None:
-    """Compare each delta with `gradient` [A]. Return None if the gradient is not finite."""
-    num_coordinates = gradient.shape[0]
-    total_slope = 0.0
-    for span in iter_tiles(num_coordinates):
-        total_slope += np.sum(np.abs(gradient[span]) / _get_inverse_lrs(span, lr_multipliers), dtype=np.float64)
-    if not math.isfinite(total_slope):
-        return None
-    max_slope = np.float32(MAX_SLOPE_RATIO * total_slope / num_coordinates)
+class Slopes:
+    """The gradient [A] of the loss at the merged weights, on one sample."""
 
-    measurements = [Measurement() for _ in deltas]
-    for span, group in iter_passes(deltas, num_coordinates):
-        inverse_lrs = _get_inverse_lrs(span, lr_multipliers)
-        limits = max_slope * inverse_lrs
-        slopes = np.clip(gradient[span], -limits, limits)
-        for position, delta in group.items():
-            indices, sent = read_tile(delta, span, fixed_point_exponent)
-            values = sent.astype(np.float64)
-            products = slopes[indices] * values
-            measurement = measurements[position]
-            measurement.num_values += int(np.count_nonzero(values))
-            measurement.squared_norm += float(np.square(values * inverse_lrs[indices]).sum())
-            measurement.descent -= float(products.sum())
-            measurement.variance += float(np.square(products).sum())
-    return measurements
+    def __init__(self, gradient: Vector, lr_multipliers: Sequence[LrMultiplier]) -> None:
+        self._gradient = gradient
+        self._lr_multipliers = lr_multipliers
+        total = 0.0
+        for span in iter_tiles(gradient.shape[0]):
+            total += float(np.sum(np.abs(gradient[span]) / self._get_inverse_lrs(span), dtype=np.float64))
+        self._mean_slope = total / gradient.shape[0]
 
+    @property
+    def is_finite(self) -> bool:
+        return math.isfinite(self._mean_slope)
 
-def _get_inverse_lrs(span: slice, lr_multipliers: Sequence[LrMultiplier]) -> Floats:
-    return divide_by_lr(np.ones(span.stop - span.start, np.float32), span, lr_multipliers)
+    def measure(self, deltas: Sequence[OpenDelta], fixed_point_exponent: int) -> list[Measurement]:
+        """Compare each delta with the gradient, whose steep slopes are capped."""
+        measurements = [Measurement() for _ in deltas]
+        for span, group in iter_passes(deltas, self._gradient.shape[0]):
+            inverse_lrs = self._get_inverse_lrs(span)
+            limits = np.float32(STEEP_RATIO * self._mean_slope) * inverse_lrs
+            slopes = np.clip(self._gradient[span], -limits, limits)
+            for position, delta in group.items():
+                indices, sent = read_tile(delta, span, fixed_point_exponent)
+                values = sent.astype(np.float64)
+                products = slopes[indices] * values
+                measurement = measurements[position]
+                measurement.num_values += int(np.count_nonzero(values))
+                measurement.squared_norm += float(np.square(values * inverse_lrs[indices]).sum())
+                measurement.descent -= float(products.sum())
+                measurement.variance += float(np.square(products).sum())
+        return measurements
+
+    def find_overshoot(self, span: slice, changes: Floats) -> npt.NDArray[np.bool_]:
+        """Return which of the `changes` at the coordinates `span` would climb a steep slope."""
+        limits = np.float32(STEEP_RATIO * self._mean_slope) * self._get_inverse_lrs(span)
+        is_overshoot: npt.NDArray[np.bool_] = self._gradient[span] * np.sign(changes) > limits
+        return is_overshoot
+
+    def _get_inverse_lrs(self, span: slice) -> Floats:
+        return divide_by_lr(np.ones(span.stop - span.start, np.float32), span, self._lr_multipliers)
 
 
 def is_harmful(before: npt.NDArray[np.float64], after: npt.NDArray[np.float64]) -> bool:
