@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from spikemesh.diloco.outer.result import Participation
 from spikemesh.diloco.rounds.participation import (
     MIN_COUNTED_NEW_GUESTS,
@@ -9,6 +11,7 @@ from spikemesh.diloco.rounds.participation import (
     count_activity,
     estimate_participation,
 )
+from spikemesh.errors import StoreCorrupt
 from spikemesh.swarm.crdt import PoolEntry, RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
 from tests.support.sim.fixtures import make_entry
@@ -57,3 +60,12 @@ def test_guest_believes_its_peers_only_in_its_first_round() -> None:
     assert estimate(GUESTS[0], START, START, START, claims=199).num_workers == 200
     pooled = apply(START, make_pool(FOUNDER, GUESTS[:1]))
     assert estimate(GUESTS[0], START, pooled, pooled, claims=199).num_workers == 1
+
+
+def test_damaged_history_does_not_end_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(records: RecordSet, limit: int) -> None:
+        raise StoreCorrupt("a page is damaged")
+
+    now = apply(START, make_pool(FOUNDER, list_established(3)))
+    monkeypatch.setattr(RecordSet, "iter_newest", fail)
+    assert estimate(ADA, START, START, now).num_workers == 4

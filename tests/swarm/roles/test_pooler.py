@@ -16,10 +16,13 @@ from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.pooling import QUIET_UNREACHABLE_S
 from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_INTERVAL_S
+from spikemesh.swarm.roles import pooler
+from spikemesh.swarm.roles.guest_queue import MAX_DOWNLOADS_PER_KEY
 from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
 from spikemesh.swarm.roles.submitter import rank_sealers
 from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
@@ -328,5 +331,37 @@ def test_discarded_branch_takes_the_remainder_with_it() -> None:
         await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
         await mesh.clock.sleep(1)
         assert aggregator.remainder is None
+
+    run_public("gossip", scenario)
+
+
+def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_sealer() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guests = [await join_guest(mesh, model, number) for number in (10, 11)]
+        await mesh.clock.sleep(MIN_INTERVAL_S - mesh.clock.time_s() % MIN_INTERVAL_S + 0.1)  # A batch has just closed.
+        for guest in guests:
+            await guest.submit(num_tokens=MAX_TOKENS)
+        await mesh.clock.sleep(2 * MIN_INTERVAL_S)
+        assert [len(pool.counts) for pool in list_pools(sealer)] == [2]
+
+    run_public("gossip", scenario)
+
+
+def test_established_key_cannot_make_the_sealer_download_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pooler, "compute_interval_s", lambda *_: 10_000.0)
+
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        queue = sealer.pooler.queue
+        monkeypatch.setattr(queue, "is_established", lambda key: True)
+        node = await mesh.join(GUEST, invite=None)
+        for seq in range(1, MAX_DOWNLOADS_PER_KEY + 4):
+            await node.submitter.add(*make_update(GUEST, seq, delta=b"junk %d" % seq, invite=None, run_id=mesh.run_id))
+            await mesh.clock.sleep(1)
+        assert queue.log.screened[node.id].num_updates == MAX_DOWNLOADS_PER_KEY
+
+        await sealer.pooler.close_batch()
+        await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=pooler.MAX_RETRY_S + 10)
 
     run_public("gossip", scenario)

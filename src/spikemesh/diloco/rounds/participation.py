@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
 from spikemesh.diloco.outer.result import Participation
+from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.crdt import RecordSet
 
 MIN_COUNTED_NEW_GUESTS = 16
@@ -54,7 +55,11 @@ def classify_guests(records: RecordSet) -> Guests:
         return NO_GUESTS
     keys = {key for key in records.guests if not records.is_member(key)}
     established = {key for key in keys if records.guests[key].is_established}
-    return Guests(established, keys - established, keys & records.active_workers)
+    try:
+        recent = keys & records.active_workers
+    except (BlobMissing, StoreCorrupt):  # A page of the history is damaged or replaced, which must not end training.
+        recent = set()
+    return Guests(established, keys - established, recent)
 
 
 def estimate_participation(

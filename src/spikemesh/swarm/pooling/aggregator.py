@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 
 from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, open_delta
+from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, KeyNorm, RecentNorms
@@ -299,11 +300,14 @@ def _withhold(used: Sequence[_Candidate], reputations: Reputations) -> None:
 
 def _list_entries(used: Sequence[_Candidate], reputations: Reputations) -> tuple[PoolEntry, ...]:
     """List the keys whose updates are used, and as many of the demoted keys as fit."""
+    # A run without a budget accepts any claim of tokens, but a pool whose total is out of range cannot be signed.
+    max_claim = MAX_TOKENS // len(used)
     entries: dict[bytes, PoolEntry] = {}
     for candidate in used:
+        num_tokens = min(candidate.update.num_tokens, max_claim)
         entry = entries.get(candidate.key) or reputations.get(candidate.key)
         entries[candidate.key] = msgspec.structs.replace(
-            entry, num_updates=entry.num_updates + 1, num_tokens=entry.num_tokens + candidate.update.num_tokens
+            entry, num_updates=entry.num_updates + 1, num_tokens=entry.num_tokens + num_tokens
         )
     for key in sorted(reputations.demoted - entries.keys())[: MAX_POOL_ENTRIES - len(entries)]:
         entries[key] = reputations.get(key)

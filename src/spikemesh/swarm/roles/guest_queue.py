@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Set
 from typing import NamedTuple
 
@@ -27,6 +28,9 @@ from spikemesh.utils.files.scratch import Blob, Scratch
 MAX_ESTABLISHED_DOWNLOADS = 12
 MAX_NEW_DOWNLOADS = 4
 """The concurrent downloads from established and from new keys, not counting those that have missed their deadline."""
+
+MAX_DOWNLOADS_PER_KEY = 2 * MAX_ESTABLISHED_UPDATES
+"""The most downloads from one key per batch. A failed or invalid one takes no room in it, and costs no reputation."""
 
 MAX_SPOOL_BYTES = 1 << 42
 """A batch's temporary file may grow to this size, but only the ranges that were written take disk space."""
@@ -72,6 +76,7 @@ class GuestQueue:
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
         self._spool: _Spool | None = None
         self._closing = set[tuple[bytes, int]]()  # The keys and sequence numbers of the batch that is closing.
+        self._num_downloads = Counter[bytes]()  # How many each key has started since the last batch closed.
         self.waiting: dict[bytes, list[QueuedUpdate]] = {}
         self.downloading: dict[bytes, Update] = {}
         self.log = GuestLog(self.is_established)
@@ -148,12 +153,15 @@ class GuestQueue:
         num_own = sum((key, queued.update.seq) not in self._closing for queued in self.waiting.get(key, ()))
         if key in self.downloading or (not is_established and key in self._places.taken):
             return "later"
+        if self._num_downloads[key] >= MAX_DOWNLOADS_PER_KEY:
+            return "later"
         if num_own:
             max_own = MAX_ESTABLISHED_UPDATES if is_established else 1
             if num_own >= max_own or self.num_updates - len(self._closing) >= MAX_BATCH_UPDATES:
                 return "later"
         elif len(self._list_open_keys()) >= MAX_POOL_ENTRIES or not (is_established or self._places.take(key)):
             return "full"
+        self._num_downloads[key] += 1
         self.downloading[key] = update
         self._requests.put_nowait((update, source))
         return "downloading"
@@ -229,6 +237,7 @@ class GuestQueue:
     def end_closing(self) -> None:
         """Open the next batch, which keeps the updates that were not judged."""
         self._closing = set()
+        self._num_downloads.clear()
         new_keys = {key for key in self._list_open_keys() if not self.is_established(key)}
         self._places.renew(new_keys, self.is_established)
 
