@@ -185,7 +185,7 @@ def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_
 
 def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
     measured = {}
-    for part in ("traffic", "sealer"):
+    for part in ("traffic", "sealer", "relaying"):
         committed = json.loads((RESULTS / f"public_run.{part}.json").read_text())["results"]
         measured |= {line["name"]: line["value"] for line in committed}
     result = plan(is_public=True, num_sealers=3, dataset=estimate_plain_dataset(10**12))
@@ -193,6 +193,8 @@ def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
     assert result.sealers.pool_bytes / 1e6 == pytest.approx(measured["traffic.pool"], rel=0.02)
     assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["traffic.download"], rel=0.02)
     assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["traffic.upload"], rel=0.02)
+    simulated_upload = measured["guests200.sealer_upload"] * 1e9 / 86_400
+    assert result.sealers.upload_bytes_per_s < simulated_upload < result.sealers.max_upload_bytes_per_s
     assert 100 * result.sealers.time_share == pytest.approx(measured["sealer.time_share"], rel=0.15)
     assert 1e9 * estimate_host_s(1, 1 / 64, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
 

@@ -42,7 +42,7 @@ FORWARD_SHARE = 1 / 3
 MAX_PLANNED_SEALERS = 32
 
 SERVED_COPIES = 3
-"""How often a sealer uploads each of its pools before the guests relay it to each other."""
+"""How often a sealer must upload each of its pools, so that the guests can relay it to each other."""
 
 
 class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +55,8 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
         pool_fraction: The fraction of the parameters that a pool changes.
         loads: The used share of each of a sealer's limits. If one exceeds 1, some of the guests' work is late or lost.
         time_share: The share of its time that a sealer spends on pooling.
+        upload_bytes_per_s: The least that it must upload.
+        max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
         host_bytes: Its main memory, without the GPU's libraries and without scoring the validation set.
         scratch_bytes: The disk space that it needs besides that of any node which does not train.
@@ -69,6 +71,7 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
     time_share: float
     download_bytes_per_s: float
     upload_bytes_per_s: float
+    max_upload_bytes_per_s: float
     device_bytes: int
     host_bytes: int
     scratch_bytes: int
@@ -109,8 +112,10 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     busy_s = estimate_host_s(num_parameters, topk_fraction, batch_updates, num_sealers)
     busy_s += estimate_device_s(preset, tokens_per_s, batch_updates)
     download_bytes = (1 + PROTOCOL_OVERHEAD) * (batch_updates * footprint.update_bytes + (num_sealers - 1) * pool_bytes)
-    upload_bytes = (1 + PROTOCOL_OVERHEAD) * min(SERVED_COPIES, num_guests + num_sealers - 1) * pool_bytes
+    num_receivers = num_guests + num_sealers - 1
+    upload_bytes = (1 + PROTOCOL_OVERHEAD) * min(SERVED_COPIES, num_receivers) * pool_bytes
     link_bytes = mbit * 1e6 / 8 * interval_s
+    max_upload_bytes = min(link_bytes, (1 + PROTOCOL_OVERHEAD) * num_receivers * pool_bytes)
     batch_load = max(
         min(own_guests, batch_updates) / MAX_POOL_ENTRIES,
         batch_updates / MAX_BATCH_UPDATES,
@@ -134,6 +139,7 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
         time_share=busy_s / interval_s,
         download_bytes_per_s=download_bytes / interval_s,
         upload_bytes_per_s=upload_bytes / interval_s,
+        max_upload_bytes_per_s=max(upload_bytes, max_upload_bytes) / interval_s,
         device_bytes=training_bytes - estimate_optimizer_bytes(preset.model, preset.train),
         host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters) + open_delta_bytes,
         scratch_bytes=footprint.estimate_pooling_bytes(batch_updates),

@@ -182,7 +182,7 @@ class Aggregator:
         self.remainder = None
 
     def _reject_copies(self, candidates: Sequence[_Candidate], reputations: Reputations) -> None:
-        """Reject repeated work. That costs no reputation, because the copier may have been faster than the author."""
+        """Reject repeated work. That costs no reputation, because the copier may have been faster than its source."""
         originals: list[Fingerprint] = []
         for candidate in sorted(candidates, key=lambda candidate: reputations.rank(candidate.key)):
             if candidate.update.seq <= reputations.get(candidate.key).seq:
@@ -199,7 +199,7 @@ class Aggregator:
                 candidate.rejection = Rejection.COPY
 
     def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> Slopes | None:
-        """Add the updates' scores to their authors' reputations. Return the gradient, unless no update is left."""
+        """Add the updates' scores to their signers' reputations. Return the gradient, unless no update is left."""
         if not candidates:
             return None
         slopes = Slopes(self._model.compute_gradient(theta), self._model.lr_multipliers)

@@ -17,7 +17,7 @@ NUM_RECENT_NORMS = 64
 
 
 class KeyNorm(NamedTuple):
-    """The norm of one update, its author, and whether that key is established."""
+    """The norm of one update, its signer, and whether that key is established."""
 
     key: bytes
     norm: float

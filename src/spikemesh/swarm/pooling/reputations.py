@@ -94,7 +94,7 @@ class Reputations:
         self.forget_oldest()
 
     def add_score(self, update: Update, score: float) -> None:
-        """Move the reputation of the update's author toward `score`, and demote the key if it falls too low."""
+        """Move the reputation of the update's signer toward `score`, and demote the key if it falls too low."""
         guest = self.get(update.signer)
         reputation = guest.reputation + REPUTATION_RATE * (score - guest.reputation)
         if not guest.is_established:
