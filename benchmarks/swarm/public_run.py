@@ -14,7 +14,7 @@ The parts are:
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
 
-The first four train for about 80 CPU minutes, and cache each run in benchmarks/results/public_run.
+The first four train for about 75 CPU minutes, and cache each run in benchmarks/results/public_run.
 """
 
 from __future__ import annotations

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import itertools
+import inspect
+import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -99,9 +101,13 @@ class Run:
         return inputs
 
 
-def _list_constants(*modules: object) -> dict[str, float]:
-    items = itertools.chain.from_iterable(vars(module).items() for module in modules)
-    return {name: value for name, value in items if name.isupper() and isinstance(value, int | float)}
+def _list_constants(*modules: ModuleType) -> dict[str, float]:
+    """Return the numeric constants that the modules define themselves."""
+    constants = {}
+    for module in modules:
+        for name in re.findall(r"^([A-Z_]+) = \d", inspect.getsource(module), re.MULTILINE):
+            constants[name] = getattr(module, name)
+    return constants
 
 
 def measure(run: Run, rerun: Rerun = None) -> Mapping[str, Any]:

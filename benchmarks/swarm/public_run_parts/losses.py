@@ -16,6 +16,7 @@ MIN_USED_PERCENT = 95
 
 GUESTS = Run(workers=16, sealers=3)
 MANY_GUESTS = Run(workers=64, sealers=3)
+TWICE_THE_MEMBERS = Run(workers=2 * GUESTS.workers, rounds=GUESTS.rounds // 2)
 FEW_GUESTS = Run(workers=3, rounds=16, sealers=1, has_defaults=True)
 
 
@@ -41,6 +42,11 @@ def measure_attacks(report: Report) -> None:
         )
         ratio = result["loss"] / members["loss"]
         report.at_most(f"{attack}.loss_ratio", ratio, "times", target=MAX_ATTACKED_LOSS_RATIO, note=note)
+
+    # Attackers who really train spend the budget in fewer rounds. This shows what that costs without any attack.
+    ratio = measure(TWICE_THE_MEMBERS, report.arguments.rerun)["loss"] / members["loss"]
+    note = f"{TWICE_THE_MEMBERS.workers} honest members with the same budget, for comparison with `{Attack.SCALED}`"
+    report.record("twice_the_members.loss_ratio", ratio, "times", note=note)
 
 
 def _report_honest_run(report: Report, run: Run, *, has_targets: bool) -> None:
