@@ -221,6 +221,7 @@ EARLIER_ROWS = {
 
 MISSED_TARGETS = (
     "quality.books:ratio",
+    "public_run.relaying:download_growth",
     "edge.bandwidth:1b.share",
     "gpu_step.step:1b.fused.traffic",
     "ten_billion.1b:file.int4",

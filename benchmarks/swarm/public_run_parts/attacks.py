@@ -25,6 +25,9 @@ from tests.support.deltas import decode_delta, select_top_k
 SCALE = 10.0
 """Harmful updates are this many times as large as honest ones, so that they have the largest norm that is allowed."""
 
+SHRINKAGE = 100.0
+"""Updates that are this many times too small try to have the honest ones clipped, and to spend the budget."""
+
 PERTURBATION = 0.2
 """Each value of a copy is multiplied by a random factor with the mean 1 and this standard deviation."""
 
@@ -36,6 +39,7 @@ class Attack(StrEnum):
     NOISE = "noise"
     REVERSED = "reversed"
     SCALED = "scaled"
+    SHRUNK = "shrunk"
     REPLAYS = "replays"
     WORKER_COPIES = "worker_copies"
     POOL_COPIES = "pool_copies"
@@ -47,6 +51,7 @@ DESCRIPTIONS = {
     Attack.NOISE: f"send an honest update with random signs, times {SCALE:g}",
     Attack.REVERSED: f"send an honest update times -{SCALE:g}",
     Attack.SCALED: f"train honestly, and send their updates times {SCALE:g}",
+    Attack.SHRUNK: f"train honestly, and send their updates divided by {SHRINKAGE:g}",
     Attack.REPLAYS: f"send another key's update of {REPLAY_ROUNDS} rounds ago to another sealer",
     Attack.WORKER_COPIES: "send perturbed copies of one guest's update, to all sealers",
     Attack.POOL_COPIES: "send a perturbed copy of the largest values of the last pool",
@@ -54,7 +59,7 @@ DESCRIPTIONS = {
     Attack.TURNCOATS: f"train honestly for {HONEST_ROUNDS} rounds, and then send an honest update times -{SCALE:g}",
 }
 
-TRAINING_ATTACKS = (Attack.SCALED, Attack.JUNK, Attack.TURNCOATS)
+TRAINING_ATTACKS = (Attack.SCALED, Attack.SHRUNK, Attack.JUNK, Attack.TURNCOATS)
 """In these attacks, each key has a real trainer."""
 
 
@@ -84,6 +89,9 @@ class Submitters:
                 self._swarm.submit(attacker, self._encode(values), result.weight)
         elif self._attack is Attack.SCALED:
             self._swarm.submit(number, self._encode(SCALE * self._decode(result.delta)), result.weight)
+            return
+        elif self._attack is Attack.SHRUNK:
+            self._swarm.submit(number, self._encode(self._decode(result.delta) / SHRINKAGE), result.weight)
             return
         elif self._attack is Attack.TURNCOATS and len(self._sent[number]) == HONEST_ROUNDS:
             self.guests[number].is_stopped = True

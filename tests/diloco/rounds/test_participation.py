@@ -42,6 +42,9 @@ def test_staleness_counts_the_updates_in_pools() -> None:
     assert estimate(ADA, START, START, one_large) == (9, 6.0)
     assert estimate(ADA, START, START, many_small) == (9, 0.0)
 
+    flood = apply(START, *(make_pool(FOUNDER, list_established(1, num_updates=8), seq) for seq in range(1, 31)))
+    assert estimate(ADA, START, START, flood) == (2, 9.0)
+
 
 def test_fast_worker_still_counts_the_guests_between_two_pools() -> None:
     states = [apply(START, make_pool(FOUNDER, list_established(50)))]

@@ -15,7 +15,7 @@ from spikemesh.swarm.pooling.aggregator import Submitted
 from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.remainder import WeightsWithPool
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch
 from tests.swarm.pooling.toy import EXPONENT, ROUND_TOKENS, TOPK, ToyRun, count_used, get_values, make_key, to_dense
 
@@ -70,6 +70,12 @@ def test_the_keys_of_the_batch_count_as_workers() -> None:
 
 def test_scaled_updates_are_clipped_even_if_half_of_the_keys_send_them_from_the_start() -> None:
     run = ToyRun()
+
+    def compute_losses(theta: Vector) -> np.ndarray:
+        """Curve the loss so much that ten times an honest step overshoots."""
+        return (np.square(theta[:]) + 300 * np.square(theta[:] - run.theta)).reshape(16, -1).mean(1)
+
+    run.sealer = run.make_sealer(compare_losses=lambda before, after: (compute_losses(before), compute_losses(after)))
     batch = run.submit_all(range(8)) + [run.submit(guest, 10 * run.train()) for guest in range(8, 16)]
     total = run.get_published_sum(run.close(batch, num_workers=16))
     assert find_factor(total, batch, 0) == pytest.approx(1 / 16)

@@ -128,7 +128,8 @@ class ToyRun:
         closed = sealer.close_batch(batch, self.theta, num_workers=num_workers, now_s=self.now_s, max_tokens=max_tokens)
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
-            self.pools.append(self._wrap(b"sealer", closed.delta, seq=len(self.pools) + 1, pool=closed.entries))
+            signer = make_key(id(sealer))
+            self.pools.append(self._wrap(signer, closed.delta, seq=len(self.pools) + 1, pool=closed.entries))
             sealer.observe(*self.pools[-1], is_own=True)
         return closed
 

@@ -21,6 +21,9 @@ A sealer limits their part of its pools only once enough guests are established.
 noise passes screening by chance could shrink the members' updates to nothing.
 """
 
+MAX_COUNTED_GUEST_UPDATES = 10
+"""Staleness counts at most this many updates of one guest, so that guests can at most halve another worker's weight."""
+
 Activity = Mapping[bytes, int]
 """The number of updates in the model from each member and each guest, by key."""
 
@@ -93,7 +96,10 @@ def estimate_participation(
     trusted = active - guests.new
 
     # How many updates the average worker has published during this round. Each beyond the first is staleness.
-    published = [max(0, now[key] - current_start.get(key, 0)) for key in trusted]
+    published = []
+    for key in trusted:
+        count = max(0, now[key] - current_start.get(key, 0))
+        published.append(min(count, MAX_COUNTED_GUEST_UPDATES) if key in guests.established else count)
     whole_rounds = sum(published) // len(published) if published else 0
 
     num_members = len(trusted - guests.established)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.pooling.remainder import Remainder, WeightsWithPool
 from spikemesh.swarm.pooling.reputations import Reputations
-from spikemesh.swarm.pooling.screening import MAX_SCORE, Measurement, Slopes, is_harmful
+from spikemesh.swarm.pooling.screening import MAX_SCORE, LossRise, Measurement, Slopes
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -105,6 +105,7 @@ class Aggregator:
         self._scratch_folder = scratch_folder
         self._copies = CopyDetector(num_coordinates, model.topk_fraction, rng)
         self._norms = RecentNorms()
+        self._rise = LossRise()
         self._reputations = Reputations()  # Other threads read it, so it is replaced instead of changed.
         self.remainder: Remainder | None = None
 
@@ -115,7 +116,7 @@ class Aggregator:
         """
         if update.pool is not None:
             reputations = self._reputations.copy()
-            reputations.adopt(update.pool, is_own=is_own)
+            reputations.adopt(update.pool, update.signer, is_own=is_own)
             self._reputations = reputations
         if open_delta is not None:
             self._copies.remember(self._copies.take_fingerprint(open_delta()), is_used=True)
@@ -148,7 +149,10 @@ class Aggregator:
         self._reject_copies(candidates, reputations)
         slopes = self._score(_get_unrejected(candidates), theta, reputations)
         reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
-        norms = self._reject_useless(_get_unrejected(candidates), reputations)
+        norms = self._norms.extend(_reject_disreputable(_get_unrejected(candidates), reputations))
+        if slopes is not None and norms.is_disputed:
+            norms = self._try_both_norms(_get_unrejected(candidates), norms, slopes, theta, num_workers)
+        self._reject_tiny(_get_unrejected(candidates), norms.typical, num_workers)
         _reject_excess(_get_unrejected(candidates), reputations, max_tokens)
 
         used = _get_unrejected(candidates)
@@ -157,16 +161,19 @@ class Aggregator:
         loss_change = None
         if used:
             assert slopes is not None
-            remainder, pool = self._add_up(used, slopes, num_workers, norms.typical)
+            remainder, pool = self._add_up(used, slopes, num_workers, norms.typical, self.remainder)
             del slopes  # The model may need the gradient's memory to compare the losses.
-            loss_change = self._test_pool(pool, theta)
-            if loss_change is None:
+            before, after = self._model.compare_losses(theta, self._apply(theta, pool))
+            rise = self._rise.add(before, after)
+            if rise is None:
                 _withhold(used, reputations)
                 self.remainder = None
             else:
                 entries = _list_entries(used, reputations)
                 delta = pool
+                loss_change = float(np.mean(after - before))
                 self.remainder = remainder
+                self._rise = rise
 
         for candidate in candidates:
             if candidate.fingerprint is not None:
@@ -194,9 +201,6 @@ class Aggregator:
                 continue
             originals.append(fingerprint)
             candidate.fingerprint = fingerprint
-            if candidate.key in reputations.used_elsewhere:
-                reputations.used_elsewhere.remove(candidate.key)
-                candidate.rejection = Rejection.COPY
 
     def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> Slopes | None:
         """Add the updates' scores to their signers' reputations. Return the gradient, unless no update is left."""
@@ -215,53 +219,67 @@ class Aggregator:
             reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
         return slopes
 
-    def _reject_useless(self, candidates: Sequence[_Candidate], reputations: Reputations) -> RecentNorms:
-        """Reject the updates of keys with a low reputation, and tiny updates. Return the norms with this batch's."""
-        batch_norms = []
-        for candidate in candidates:
-            # A reputation takes a few updates to fall. Until then, the lowest possible score is evidence enough.
-            if reputations.is_reputable(candidate.key) and candidate.measurement.score > -MAX_SCORE:
-                is_established = reputations.get(candidate.key).is_established
-                batch_norms.append(KeyNorm(candidate.key, candidate.measurement.norm, is_established))
-            else:
-                candidate.rejection = Rejection.LOW_REPUTATION
-        norms = self._norms.extend(batch_norms)
-        min_norm = MIN_NORM_RATIO * norms.typical
-        for candidate in _get_unrejected(candidates):
-            if candidate.measurement.norm < min_norm:
-                candidate.rejection = Rejection.EMPTY
-        return norms
+    def _try_both_norms(
+        self, candidates: Sequence[_Candidate], norms: RecentNorms, slopes: Slopes, theta: Vector, num_workers: int
+    ) -> RecentNorms:
+        """Find out whether clipping by the small norm or by the large one gives the lower loss."""
+        keys = norms.by_key
+        trial = [candidate for candidate in candidates if candidate.key in keys]
+        if all(candidate.measurement.norm <= MAX_NORM_RATIO * norms.small for candidate in trial):
+            return norms  # Both pools would be the same.
+        small_pool = self._add_up(trial, slopes, num_workers, norms.small, previous=None)[1]
+        large_pool = self._add_up(trial, slopes, num_workers, norms.large, previous=None)[1]
+        with_small, with_large = self._model.compare_losses(
+            self._apply(theta, small_pool), self._apply(theta, large_pool)
+        )
+        return replace(norms, is_large_better=bool(with_large.mean() < with_small.mean()))
 
-    def _add_up(
-        self, used: Sequence[_Candidate], slopes: Slopes, num_workers: int, typical_norm: float
-    ) -> tuple[Remainder, Blob]:
-        """Clip, weight and add the updates to a copy of the remainder. Return what is left of it, and the pool."""
-        num_updates = Counter(candidate.key for candidate in used)
+    def _reject_tiny(self, candidates: Sequence[_Candidate], typical_norm: float, num_workers: int) -> None:
+        """Reject the updates that would spend the budget without effect, because of a tiny norm or signed weight."""
+        max_weight = self._compute_max_weight(num_workers, len(candidates))
+        for candidate in candidates:
+            discount = min(1.0, candidate.update.weight / WEIGHT_ONE / max_weight)
+            if discount * candidate.measurement.norm < MIN_NORM_RATIO * typical_norm:
+                candidate.rejection = Rejection.EMPTY
+
+    def _compute_max_weight(self, num_workers: int, num_updates: int) -> float:
         # The records do not show the keys that this pool is the first to list. And a guest has not seen its own
         # earlier updates in this batch, so each further one repeats their progress like that of another worker.
-        member_weight = self._model.compute_weight(max(num_workers, len(used))) / WEIGHT_ONE
+        member_weight = self._model.compute_weight(max(1, num_workers, num_updates)) / WEIGHT_ONE
+        return min(member_weight, MAX_GUEST_WEIGHT)
+
+    def _add_up(
+        self,
+        used: Sequence[_Candidate],
+        slopes: Slopes,
+        num_workers: int,
+        typical_norm: float,
+        previous: Remainder | None,
+    ) -> tuple[Remainder, Blob]:
+        """Clip, weight and add the updates to a copy of `previous`. Return what is left of the sum, and the pool."""
+        num_updates = Counter(candidate.key for candidate in used)
+        max_weight = self._compute_max_weight(num_workers, len(used))
         factors = []
         typical_values = []
         for candidate in used:
             norm = candidate.measurement.norm
             own_weight = candidate.update.weight / WEIGHT_ONE
-            weight = min(own_weight, member_weight, MAX_GUEST_WEIGHT, 1 / num_updates[candidate.key])
+            weight = min(own_weight, max_weight, 1 / num_updates[candidate.key])
             factor = weight * min(1.0, MAX_NORM_RATIO * typical_norm / norm)
             factors.append(factor)
             typical_values.append(factor * norm / math.sqrt(candidate.measurement.num_values))
 
-        remainder = Remainder(self._num_coordinates, self._fixed_point_exponent, self._scratch_folder, self.remainder)
+        remainder = Remainder(self._num_coordinates, self._fixed_point_exponent, self._scratch_folder, previous)
         remainder.add([candidate.open_delta for candidate in used], factors)
         remainder.drop_overshoot(slopes)
         fraction = compute_pool_fraction(self._model.topk_fraction)
         min_value = MIN_POOLED_RATIO * float(np.median(typical_values))
         return remainder, remainder.extract_pool(fraction, min_value, self._model.lr_multipliers)
 
-    def _test_pool(self, pool: Blob, theta: Vector) -> float | None:
-        """Return how the encoded `pool` changes the loss, or None if it must be withheld."""
+    def _apply(self, theta: Vector, pool: Blob) -> Vector:
+        """Return the weights `theta` [A] plus the encoded `pool`."""
         delta = open_delta(pool, num_coordinates=self._num_coordinates)
-        before, after = self._model.compare_losses(theta, WeightsWithPool(theta, delta, self._fixed_point_exponent))
-        return None if is_harmful(before, after) else float(np.mean(after - before))
+        return WeightsWithPool(theta, delta, self._fixed_point_exponent)
 
 
 def _get_unrejected(candidates: Sequence[_Candidate]) -> list[_Candidate]:
@@ -273,9 +291,27 @@ def _reject(candidates: Sequence[_Candidate], rejection: Rejection) -> None:
         candidate.rejection = rejection
 
 
+def _reject_disreputable(candidates: Sequence[_Candidate], reputations: Reputations) -> list[KeyNorm]:
+    """Reject the updates of keys with a low reputation. Return the norms of the others."""
+    norms = []
+    for candidate in candidates:
+        # A reputation takes a few updates to fall. Until then, the lowest possible score is evidence enough.
+        if reputations.is_reputable(candidate.key) and candidate.measurement.score > -MAX_SCORE:
+            is_established = reputations.get(candidate.key).is_established
+            norms.append(KeyNorm(candidate.key, candidate.measurement.norm, is_established))
+        else:
+            candidate.rejection = Rejection.LOW_REPUTATION
+    return norms
+
+
 def _reject_excess(candidates: Sequence[_Candidate], reputations: Reputations, max_tokens: int | None) -> None:
-    """Reject what exceeds the new keys' share, the entries of one pool or the budget. The best keys go first."""
-    ranked = sorted(candidates, key=lambda candidate: reputations.rank(candidate.key))
+    """Reject what exceeds a key's due, the new keys' share, the entries of one pool or the budget."""
+    # This comes after screening, so that junk cannot make up for an update that has counted at several sealers.
+    for candidate in candidates:
+        if reputations.offset_use_elsewhere(candidate.key):
+            candidate.rejection = Rejection.COPY
+
+    ranked = sorted(_get_unrejected(candidates), key=lambda candidate: reputations.rank(candidate.key))
     new = [candidate for candidate in ranked if not reputations.get(candidate.key).is_established]
     num_allowed = reputations.take_room(len(ranked) - len(new), len(new))
     _reject(new[num_allowed:], Rejection.NEW_KEY_LIMIT)

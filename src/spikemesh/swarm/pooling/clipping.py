@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 MAX_NORM_RATIO = 1.5
@@ -11,6 +11,9 @@ MAX_NORM_RATIO = 1.5
 
 MIN_NORM_RATIO = 1 / 16
 """An update below this multiple of the typical norm is nearly empty."""
+
+DISPUTE_RATIO = 4
+"""The typical norm is *disputed* if a third of the keys send updates this many times as large as another third does."""
 
 NUM_RECENT_NORMS = 64
 """The number of updates of earlier batches that count. It is small, because norms follow the learning rate."""
@@ -26,17 +29,47 @@ class KeyNorm(NamedTuple):
 
 @dataclass(frozen=True)
 class RecentNorms:
-    """The norms of the latest updates, oldest first. New keys count only as long as no established key has a norm."""
+    """The norms of the latest updates.
+
+    If half of the keys send ten times as much as the others, the norms cannot show which half is honest. Only the loss
+    can, so the aggregator then tries both norms.
+
+    Attributes:
+        norms: Oldest first. New keys count only as long as no established key has a norm.
+        is_large_better: Whether the larger norm gave the lower loss when both were last tried.
+    """
 
     norms: tuple[KeyNorm, ...] = ()
+    is_large_better: bool = False
 
     def extend(self, batch: Sequence[KeyNorm]) -> RecentNorms:
         norms = (*self.norms, *batch)
         established = tuple(norm for norm in norms if norm.is_established)
-        return RecentNorms((established or norms)[-max(NUM_RECENT_NORMS, len(batch)) :])
+        return replace(self, norms=(established or norms)[-max(NUM_RECENT_NORMS, len(batch)) :])
+
+    @property
+    def by_key(self) -> dict[bytes, float]:
+        """The latest norm of each key that counts."""
+        return {norm.key: norm.norm for norm in self.norms}
+
+    @property
+    def small(self) -> float:
+        """The norm that a third of the keys stay below."""
+        return self._find_tertile(1)
+
+    @property
+    def large(self) -> float:
+        """The norm that two thirds of the keys stay below."""
+        return self._find_tertile(2)
+
+    @property
+    def is_disputed(self) -> bool:
+        return self.large > DISPUTE_RATIO * self.small
 
     @property
     def typical(self) -> float:
-        """The norm that a third of the keys stay below. A median would fail if half of them scaled their updates up."""
-        latest = sorted({norm.key: norm.norm for norm in self.norms}.values())
-        return latest[len(latest) // 3] if latest else 0.0
+        return self.large if self.is_disputed and self.is_large_better else self.small
+
+    def _find_tertile(self, number: int) -> float:
+        ascending = sorted(self.by_key.values())
+        return ascending[number * len(ascending) // 3] if ascending else 0.0

@@ -20,7 +20,7 @@ from spikemesh.utils.coordinates import CHUNK_COORDINATES, count_chunks
 Fingerprint = int
 """A set of bits. Each sampled coordinate has one bit for a positive value, and one for a negative value."""
 
-SAMPLED_VALUES = 256
+SAMPLED_VALUES = 512
 """The sample is so large that a worker's update has about this many values in it."""
 MAX_SAMPLED_CHUNKS = 32
 MAX_SAMPLED_COORDINATES = 1 << 17

@@ -6,7 +6,7 @@ per hour. See docs/design/pooling.md for the reason for each rule.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -52,7 +52,8 @@ class Reputations:
 
     Attributes:
         guests: The latest entry of each key, without updates or tokens. The most recently seen key comes last.
-        used_elsewhere: The keys that another sealer has used since this one last judged them.
+        used_elsewhere: By key, and then by other sealer, the updates in the latest pool that lists this key. As many
+            updates of the key are dropped here.
         demoted: The keys that have lost their status here, and that no pool has reported yet.
         shared_reputation: The moving average of the scores of all new keys.
         room: How many updates of new keys may be used, once enough keys are established (a token bucket).
@@ -60,7 +61,7 @@ class Reputations:
     """
 
     guests: dict[bytes, PoolEntry] = field(default_factory=dict)
-    used_elsewhere: set[bytes] = field(default_factory=set)
+    used_elsewhere: dict[bytes, Mapping[bytes, int]] = field(default_factory=dict)
     demoted: set[bytes] = field(default_factory=set)
     shared_reputation: float = MIN_SHARED_REPUTATION
     room: float = 0.0
@@ -69,7 +70,7 @@ class Reputations:
 
     def copy(self) -> Reputations:
         return replace(
-            self, guests=dict(self.guests), used_elsewhere=set(self.used_elsewhere), demoted=set(self.demoted)
+            self, guests=dict(self.guests), used_elsewhere=dict(self.used_elsewhere), demoted=set(self.demoted)
         )
 
     def get(self, key: bytes) -> PoolEntry:
@@ -81,17 +82,26 @@ class Reputations:
         guest = self.get(key)
         return not guest.is_established, -guest.reputation
 
-    def adopt(self, entries: Sequence[PoolEntry], *, is_own: bool) -> None:
+    def adopt(self, entries: Sequence[PoolEntry], sealer: bytes, *, is_own: bool) -> None:
         """Take over what a pool says about its guests, unless this sealer has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
                 reputation = max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))
                 self._store(msgspec.structs.replace(entry, num_updates=0, num_tokens=0, reputation=reputation))
-            if is_own:
-                self.used_elsewhere.discard(entry.key)
-            elif entry.num_updates:
-                self.used_elsewhere.add(entry.key)
+                if is_own:  # The sealer is reading its history after a restart, and had dropped those updates before.
+                    self.used_elsewhere.pop(entry.key, None)
+            if entry.num_updates and not is_own:
+                self.used_elsewhere[entry.key] = {**self.used_elsewhere.get(entry.key, {}), sealer: entry.num_updates}
         self.forget_oldest()
+
+    def offset_use_elsewhere(self, key: bytes) -> bool:
+        """Return whether an update of `key` must be dropped, to make up for one that another sealer has used."""
+        counts = self.used_elsewhere.get(key, {})
+        for sealer, count in counts.items():
+            if count:
+                self.used_elsewhere[key] = {**counts, sealer: count - 1}
+                return True
+        return False
 
     def add_score(self, update: Update, score: float) -> None:
         """Move the reputation of the update's signer toward `score`, and demote the key if it falls too low."""
@@ -135,14 +145,15 @@ class Reputations:
         if self.shared_reputation < MIN_SHARED_REPUTATION:
             return 0
         if sum(guest.is_established for guest in self.guests.values()) < MIN_ESTABLISHED_KEYS:
-            return num_new_updates
+            # Only a penalty limits new keys now. Honest ones escape it by becoming established.
+            return num_new_updates if self.room >= 0 else 0
         num_used = max(0, min(num_new_updates, int(self.room)))
         self.room -= num_used
         return num_used
 
     def penalize_new_keys(self, num_updates: int) -> None:
         """Keep new keys out for a while, because a pool of `num_updates` with some of theirs has been withheld."""
-        self.room -= WITHHELD_PENALTY * NEW_PER_ESTABLISHED_UPDATE * num_updates
+        self.room = min(self.room, 0) - WITHHELD_PENALTY * NEW_PER_ESTABLISHED_UPDATE * num_updates
 
     def forget_oldest(self) -> None:
         """Bound the tables. New keys displace only new keys, so that a flood costs nobody their status."""
@@ -152,7 +163,7 @@ class Reputations:
             keys = [key for key, guest in self.guests.items() if guest.is_established == is_established]
             for key in keys[:-MAX_KEYS]:
                 del self.guests[key]
-                self.used_elsewhere.discard(key)
+                self.used_elsewhere.pop(key, None)
                 self.demoted.discard(key)
 
     def _store(self, guest: PoolEntry) -> None:

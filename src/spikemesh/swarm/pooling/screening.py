@@ -26,7 +26,7 @@ MAX_SCORE = 3.0
 
 MAX_STANDARD_ERRORS = 3.0
 MAX_LOSS_RISE = 0.01
-"""A pool is harmful if it raises the loss by more than this many standard errors, and by more than this fraction."""
+"""Pools are harmful if they raise the loss by more than this many standard errors, and by more than this fraction."""
 
 
 @dataclass
@@ -100,10 +100,34 @@ class Slopes:
         return divide_by_lr(np.ones(span.stop - span.start, np.float32), span, self._lr_multipliers)
 
 
-def is_harmful(before: npt.NDArray[np.float64], after: npt.NDArray[np.float64]) -> bool:
-    """Return whether the losses [S] `after` a pool exceed those `before` it by well more than noise."""
-    if not (np.isfinite(before).all() and np.isfinite(after).all()):
-        return True
-    changes = after - before
-    standard_error = changes.std(ddof=1) / math.sqrt(len(changes)) if len(changes) > 1 else 0.0
-    return bool(changes.mean() > max(MAX_STANDARD_ERRORS * standard_error, MAX_LOSS_RISE * abs(before.mean())))
+@dataclass(frozen=True)
+class LossRise:
+    """How far a sealer's latest pools have together raised the loss, as a fraction of it.
+
+    A test of each pool alone would let a guest raise the loss without end, by a little each time. This is a cumulative
+    sum (CUSUM, Page 1954), which starts again whenever gains have made up for the rises.
+
+    Attributes:
+        variance: The variance of `total` that is due to the samples.
+    """
+
+    total: float = 0.0
+    variance: float = 0.0
+
+    def add(self, before: npt.NDArray[np.float64], after: npt.NDArray[np.float64]) -> LossRise | None:
+        """Count a pool, given the losses [S] before and after it. Return None if the pool is harmful."""
+        if not (np.isfinite(before).all() and np.isfinite(after).all()):
+            return None
+        changes = (after - before) / (abs(before.mean()) or 1.0)
+        change = float(changes.mean())
+        variance = float(changes.var(ddof=1)) / len(changes) if len(changes) > 1 else 0.0
+        if self.total + change <= 0:
+            return LossRise()
+        rise = LossRise(self.total + change, self.variance + variance)
+        if change > 0 and (rise._is_significant or LossRise(change, variance)._is_significant):
+            return None
+        return rise
+
+    @property
+    def _is_significant(self) -> bool:
+        return self.total > max(MAX_STANDARD_ERRORS * math.sqrt(self.variance), MAX_LOSS_RISE)

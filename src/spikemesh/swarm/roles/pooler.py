@@ -42,8 +42,8 @@ MAX_RETRY_S = 60.0
 
 DOWNLOAD_POLL_S = 0.1
 
-MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError)
-"""What the model raises if it cannot screen now. None of these may end the node, which also seals."""
+MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
+"""What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
 
 
 class _Moderation(NamedTuple):

@@ -250,7 +250,7 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     down = format_bytes(round(86_400 * sealers.download_bytes_per_s))
     up = format_bytes(round(86_400 * sealers.upload_bytes_per_s))
     most_up = format_bytes(round(86_400 * sealers.max_upload_bytes_per_s))
-    yield "traffic per day", f"{down} down, and from {up} to {most_up} up, as far as --max-mbit allows"
+    yield "traffic per day", f"{down} down, and from {up} to {most_up} up, as far as its connection allows"
     yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in sealers.loads.items())
     yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
     scoring = format_bytes(sealers.host_bytes + plan.scoring_bytes)
