@@ -82,7 +82,7 @@ def test_scaled_updates_are_clipped_even_if_half_of_the_keys_send_them_from_the_
     assert find_factor(total, batch, 15) == pytest.approx(MAX_NORM_RATIO / 10 / 16, rel=0.15)
 
 
-@pytest.mark.parametrize("scale", [0.1, 10])
+@pytest.mark.parametrize("scale", [0.1, 4])
 def test_new_keys_do_not_set_the_clipping_norm(scale: float) -> None:
     run = ToyRun()
     run.establish([0])

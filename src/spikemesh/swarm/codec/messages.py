@@ -167,6 +167,8 @@ class Rejection(StrEnum):
     """The update is malformed, denser than the run allows, carries buffers or claims more than a round."""
     EMPTY = "empty"
     """The update changes almost nothing."""
+    OVERSIZED = "oversized"
+    """The update is many times as large as those of other guests."""
     COPY = "copy"
     """The update repeats an earlier one, or another sealer has just used an update of this key."""
     LOW_REPUTATION = "low reputation"

@@ -19,7 +19,7 @@ from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, open_delta
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
-from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, KeyNorm, RecentNorms
+from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, OVERSIZED_RATIO, KeyNorm, RecentNorms
 from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
@@ -152,7 +152,7 @@ class Aggregator:
         norms = self._norms.extend(_reject_disreputable(_get_unrejected(candidates), reputations))
         if slopes is not None and norms.is_disputed:
             norms = self._try_both_norms(_get_unrejected(candidates), norms, slopes, theta, num_workers)
-        self._reject_tiny(_get_unrejected(candidates), norms.typical, num_workers)
+        self._reject_outliers(_get_unrejected(candidates), norms.typical, num_workers)
         _reject_excess(_get_unrejected(candidates), reputations, max_tokens)
 
         used = _get_unrejected(candidates)
@@ -234,13 +234,15 @@ class Aggregator:
         )
         return replace(norms, is_large_better=bool(with_large.mean() < with_small.mean()))
 
-    def _reject_tiny(self, candidates: Sequence[_Candidate], typical_norm: float, num_workers: int) -> None:
-        """Reject the updates that would spend the budget without effect, because of a tiny norm or signed weight."""
+    def _reject_outliers(self, candidates: Sequence[_Candidate], typical_norm: float, num_workers: int) -> None:
+        """Reject updates that are tiny, by their norm or their signed weight, or that clipping would mostly undo."""
         max_weight = self._compute_max_weight(num_workers, len(candidates))
         for candidate in candidates:
             discount = min(1.0, candidate.update.weight / WEIGHT_ONE / max_weight)
             if discount * candidate.measurement.norm < MIN_NORM_RATIO * typical_norm:
                 candidate.rejection = Rejection.EMPTY
+            elif candidate.measurement.norm > OVERSIZED_RATIO * typical_norm:
+                candidate.rejection = Rejection.OVERSIZED
 
     def _compute_max_weight(self, num_workers: int, num_updates: int) -> float:
         # The records do not show the keys that this pool is the first to list. And a guest has not seen its own

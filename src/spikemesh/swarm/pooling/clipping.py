@@ -9,6 +9,9 @@ from typing import NamedTuple
 MAX_NORM_RATIO = 1.5
 """An update is scaled down to this multiple of the typical norm."""
 
+OVERSIZED_RATIO = 6
+"""An update above this multiple of the typical norm is not used. Honest norms can triple from one round to the next."""
+
 MIN_NORM_RATIO = 1 / 16
 """An update below this multiple of the typical norm is nearly empty."""
 
