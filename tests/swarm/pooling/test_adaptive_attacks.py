@@ -43,7 +43,7 @@ def test_keys_with_huge_updates_cannot_have_the_others_rejected() -> None:
         batch = [run.submit(0, steps[0]), run.submit(1, 30 * steps[1])]
         start = get_loss(run)
         rejection = run.close(batch).rejections[0]
-        assert rejection is not Rejection.EMPTY and get_loss(run) <= start
+        assert rejection is None and get_loss(run) <= start
 
 
 def test_a_tiny_signed_weight_spends_no_budget() -> None:

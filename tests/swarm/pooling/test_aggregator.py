@@ -68,18 +68,23 @@ def test_the_keys_of_the_batch_count_as_workers() -> None:
     assert find_factor(run.get_published_sum(run.close(batch, num_workers=0)), batch, 0) == pytest.approx(1 / 16)
 
 
-def test_scaled_updates_are_clipped_even_if_half_of_the_keys_send_them_from_the_start() -> None:
+@pytest.mark.parametrize("scale", [4.5, 10])
+def test_scaled_updates_are_clipped_or_dropped_even_if_half_of_the_keys_send_them_from_the_start(scale: float) -> None:
     run = ToyRun()
 
     def compute_losses(theta: Vector) -> np.ndarray:
-        """Curve the loss so much that ten times an honest step overshoots."""
+        """Curve the loss so much that a scaled step overshoots."""
         return (np.square(theta[:]) + 300 * np.square(theta[:] - run.theta)).reshape(16, -1).mean(1)
 
     run.sealer = run.make_sealer(compare_losses=lambda before, after: (compute_losses(before), compute_losses(after)))
-    batch = run.submit_all(range(8)) + [run.submit(guest, 10 * run.train()) for guest in range(8, 16)]
-    total = run.get_published_sum(run.close(batch, num_workers=16))
+    batch = run.submit_all(range(8)) + [run.submit(guest, scale * run.train()) for guest in range(8, 16)]
+    closed = run.close(batch, num_workers=16)
+    total = run.get_published_sum(closed)
     assert find_factor(total, batch, 0) == pytest.approx(1 / 16)
-    assert find_factor(total, batch, 15) == pytest.approx(MAX_NORM_RATIO / 10 / 16, rel=0.15)
+    if scale == 10:
+        assert closed.rejections[8:] == (Rejection.OVERSIZED,) * 8
+    else:
+        assert find_factor(total, batch, 15) == pytest.approx(MAX_NORM_RATIO / scale / 16, rel=0.15)
 
 
 @pytest.mark.parametrize("scale", [0.1, 4])

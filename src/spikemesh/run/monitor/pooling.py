@@ -87,6 +87,10 @@ REASONS = {
         "it changes almost nothing",
         "Check that the training loss falls. With your own training loop, check that the learning rate is not zero.",
     ),
+    "oversized": Reason(
+        "it is many times as large as the other guests' updates",
+        "Use the run's own learning rate and length of a round, and check this machine with `spikemesh doctor`.",
+    ),
     "copy": Reason(
         "it repeats an update that the run already has",
         "Run only one node with this folder's key, or replace the key with `spikemesh config FOLDER --new-identity`.",
