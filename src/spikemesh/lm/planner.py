@@ -210,7 +210,10 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_needed_sealers = None
     if scenario.is_public:
         if speed is None:
-            raise ValueError("sealers publish by time, so the plan of a public run needs a worker's speed")
+            raise ValueError(
+                "the plan of a public run needs a worker's speed, and there is no estimate for this model. Measure it "
+                "with `spikemesh doctor --bench --preset PRESET`"
+            )
         mbit = scenario.sealer_mbit or scenario.mbit
         guest_speed = round_tokens / _estimate_training_s(footprint.num_parameters, round_tokens / speed.value, 0)
         num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=guest_speed, mbit=mbit)

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.notices import Code
+from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.pooling import QUIET_UNREACHABLE_S
@@ -309,6 +310,22 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         guest.signal = 0.4
         await guest.train(ROUND_S, 12)
         assert guest.num_used and not find_codes(guest.node)
+
+    run_public("gossip", scenario)
+
+
+def test_guest_is_warned_of_an_outage_only_while_it_lasts() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        guest = await join_guest(mesh, model)
+        await mesh.stop(0)
+        await guest.train(ROUND_S, 10)
+        assert Code.NO_SEALER_FOR_GUEST in find_codes(guest.node)
+        assert "9 updates of yours not used" in describe_progress(collect_statistics(guest.node)).text
+
+        await mesh.join(0, pooling=model.pooling)
+        await mesh.wait_until(lambda: not guest.node.ledger.outbox.unsent, timeout_s=900)
+        assert not find_codes(guest.node)
 
     run_public("gossip", scenario)
 

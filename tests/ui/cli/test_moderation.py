@@ -222,7 +222,7 @@ def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: Poi
     code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
     assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
     assert out.index("evaluation loss:") < out.index("removed 2 updates")
-    assert "NO OTHER NODE HAS IT YET" in out
+    assert "NO OTHER MEMBER HAS IT YET" in out
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
     assert get_states(poisoned.path) == ["merged"] * 3 + ["rolled back"] * 2
     assert handle.log(3, measure=True)[0].loss_nats == pytest.approx(preview["loss_after_nats"], abs=0.01)

@@ -186,6 +186,8 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
         yield f"{format_duration(worker.eta_s)} left"
     if worker is not None and (stats.num_own_tokens or stats.guest is not None):
         yield f"{format_tokens(stats.num_own_tokens)} tokens credited to you"
+    if stats.guest is not None and stats.guest.num_unused:
+        yield f"{format_count(stats.guest.num_unused, 'update')} of yours not used"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if worker is not None:

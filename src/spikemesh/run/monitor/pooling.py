@@ -105,8 +105,9 @@ REASONS = {
         "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
     ),
     "withheld": Reason(
-        "the sealer has not published the pool that it was in",
-        "This need not be this node's fault. If it goes on, tell the run's admin.",
+        "the sealer has discarded the pool that it was in, which raised the loss or could not be checked",
+        "Another guest's update may be the cause. If this goes on, check that you train on the run's own dataset, and "
+        "tell the run's admin.",
     ),
     "not delivered": Reason(
         "no sealer had taken it when the next round ended",

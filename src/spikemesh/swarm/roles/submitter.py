@@ -50,8 +50,8 @@ class SubmissionTotals:
     Attributes:
         num_submitted: The number of updates that training has handed over.
         num_unused: How many of them are known not to count.
-        num_unused_in_a_row: How many were not used since the last one that was.
-        last_reason: Why the last of these was not used.
+        num_unused_in_a_row: How many were not used since the last one that was, except while no sealer answered.
+        last_reason: Why the last unused update was not used.
         unreachable_since_s: The monotonic time since which no sealer has answered, or None if one does.
     """
 
@@ -236,7 +236,8 @@ class Submitter:
             totals.num_unused_in_a_row = 0
             return
         totals.num_unused += 1
-        totals.num_unused_in_a_row += 1
+        if totals.unreachable_since_s is None:  # An outage has its own warning, which ends when a sealer is back.
+            totals.num_unused_in_a_row += 1
         totals.last_reason = reason
         # A single case is harmless. `run.monitor.health` warns if this goes on.
         text = f"update {seq} of this guest was not used ({reason})"

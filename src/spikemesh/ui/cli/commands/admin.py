@@ -181,7 +181,8 @@ def members(
     and it chooses them itself, so identify a person by their invite.
 
     A guest appears once a sealer has used one of its updates. Its reputation is near 0 if its updates are noise, and
-    decides whether it is established, which frees it from the limits on new keys.
+    decides whether it is established, which frees it from the limits on new keys. Both are as of the last pool that
+    lists the guest. On a sealer, `spikemesh status` shows the current reputation of those whom it screens out.
     """
     result = read_members(RunFolder.open_existing(folder))
     if as_json:

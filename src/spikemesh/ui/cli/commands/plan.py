@@ -244,7 +244,7 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     assert sealers is not None
     needed = plan.num_needed_sealers or "no number is enough"
     yield "sealers needed", f"{needed} (these figures are for {sealers.num_sealers}, which do not train)"
-    pool = f"{format_bytes(sealers.pool_bytes)} from {sealers.batch_updates:,.0f} updates"
+    pool = f"{format_bytes(sealers.pool_bytes)} from {format_count(round(sealers.batch_updates), 'update')}"
     yield "pool", f"{pool}, every {format_duration(sealers.interval_s)}"
     yield "compute", f"{sealers.time_share:.0%} of its time, with one core and a worker's device"
     down = format_bytes(round(86_400 * sealers.download_bytes_per_s))

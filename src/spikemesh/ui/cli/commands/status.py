@@ -141,7 +141,7 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers}
     names[stats.id] = "you"
     num_workers = format_count(stats.num_workers, "worker")
-    pools = f"; {stats.num_pooled_updates} are in {format_count(stats.num_pools, 'pool')}" if stats.num_pools else ""
+    pools = f"; {stats.num_pooled_updates} in {format_count(stats.num_pools, 'pool')}" if stats.num_pools else ""
     yield "updates", f"{stats.num_trained_updates} by {num_workers}, {stats.num_own_updates} yours{pools}"
     if stats.workers:
         shares = []

@@ -75,9 +75,9 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
     command = f"`spikemesh join {quote_path(escape_name(folder))}`"
     if outcome.has_reset:
         return (
-            f"signed, but NO OTHER NODE HAS IT YET. Run {command} until another member has caught up. Until then the "
-            "others train on the old model, and that work may be lost. If this folder is lost first, the change never "
-            "takes effect"
+            f"signed, but NO OTHER MEMBER HAS IT YET. Keep {command} running until the other nodes have caught up. "
+            "Until then they train on the old model, and that work may be lost. If this folder is lost first, the "
+            "change never takes effect"
         )
     return f"signed; no other member has it yet. It spreads while {command} is running"
 
