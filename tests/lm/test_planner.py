@@ -20,7 +20,7 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.sealer_plan import estimate_host_s
+from spikemesh.lm.sealer_plan import count_needed_sealers, estimate_host_s
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
@@ -174,13 +174,18 @@ def test_a_guests_traffic_stops_growing_with_the_swarm() -> None:
     assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf
 
 
+def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
+    assert count_needed_sealers(load_preset("nano"), num_guests=3, tokens_per_s=700, mbit=50) == 1
+
+
 @pytest.mark.parametrize(("num_guests", "sealer_mbit"), [(200, 50), (200, 10), (600, 1000)])
 def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_mbit: float) -> None:
     options = {"is_public": True, "num_workers": num_guests, "sealer_mbit": sealer_mbit}
     needed = plan(**options)
     fewer = plan(num_sealers=needed.num_needed_sealers - 1, **options)
     assert needed.sealers.keeps_up and not fewer.sealers.keeps_up
-    assert fewer.sealers.interval_s < needed.sealers.interval_s
+    more = plan(num_sealers=needed.num_needed_sealers + 1, **options)
+    assert more.sealers.keeps_up and needed.sealers.interval_s < more.sealers.interval_s
 
 
 def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:

@@ -10,6 +10,7 @@ A sealer is assumed to have the same device as a guest, and not to train.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import msgspec
 
@@ -102,15 +103,20 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     round_s = preset.train.round_tokens / tokens_per_s
     own_guests = num_guests / num_sealers
 
+    def estimate_busy_s(interval_s: float) -> float:
+        num_updates = own_guests * interval_s / round_s
+        host_s = estimate_host_s(num_parameters, topk_fraction, num_updates, num_sealers)
+        return host_s + estimate_device_s(preset, tokens_per_s, num_updates)
+
     # A sealer publishes nothing for an empty batch, and a smaller pool for a small batch.
     interval_s = max(compute_interval_s(num_parameters, topk_fraction, num_sealers), round_s / own_guests)
+    interval_s = _stretch_interval(interval_s, round_s, estimate_busy_s)
     updates_per_guest = interval_s / round_s
     batch_updates = own_guests * updates_per_guest
     pool_fraction = min(compute_pool_fraction(topk_fraction), 1 - math.pow(1 - topk_fraction, batch_updates))
     pool_bytes = estimate_delta_bytes(num_parameters, pool_fraction)
 
-    busy_s = estimate_host_s(num_parameters, topk_fraction, batch_updates, num_sealers)
-    busy_s += estimate_device_s(preset, tokens_per_s, batch_updates)
+    busy_s = estimate_busy_s(interval_s)
     download_bytes = (1 + PROTOCOL_OVERHEAD) * (batch_updates * footprint.update_bytes + (num_sealers - 1) * pool_bytes)
     num_receivers = num_guests + num_sealers - 1
     upload_bytes = (1 + PROTOCOL_OVERHEAD) * min(SERVED_COPIES, num_receivers) * pool_bytes
@@ -144,6 +150,17 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
         host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters) + open_delta_bytes,
         scratch_bytes=footprint.estimate_pooling_bytes(batch_updates),
     )
+
+
+def _stretch_interval(interval_s: float, round_s: float, estimate_busy_s: Callable[[float], float]) -> float:
+    """Lengthen the interval as a busy sealer does, but only as far as the guests' work should have to wait.
+
+    That is one round. It is more if even an empty batch takes long, because further sealers cannot shorten that.
+    """
+    longest_s = max(round_s, 2 * estimate_busy_s(0) / CLOSING_SHARE)
+    while interval_s < longest_s and estimate_busy_s(interval_s) > CLOSING_SHARE * interval_s:
+        interval_s = min(1.05 * interval_s, longest_s)
+    return interval_s
 
 
 def estimate_host_s(num_parameters: int, topk_fraction: float, batch_updates: float, num_sealers: int) -> float:

@@ -163,6 +163,7 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
         num_established=sum(entry.is_established for entry in guests.values()),
         num_queued=pooler.queue.num_updates,
         num_pools=num_sealed + num_unsealed,
+        num_withheld=pooler.queue.log.num_withheld,
         screened=tuple(screened),
         outage=pooler.outage,
     )

@@ -59,6 +59,8 @@ class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of updates that are being downloaded, or wait for the next pool."""
     num_pools: int = 0
     """The number of this sealer's pools in the model."""
+    num_withheld: int = 0
+    """The number of updates that this sealer has discarded with their whole pool since it started."""
     screened: tuple[ScreenedGuest, ...] = ()
     """Some guests whose updates were rejected, those with the most rejections first."""
     outage: str | None = None

@@ -11,7 +11,16 @@ from spikemesh.swarm.crdt import Update
 MAX_LOGGED_KEYS = 4096
 MAX_SCREENED_KEYS = 64
 
-FAULTS = frozenset({Rejection.BANNED, Rejection.INVALID, Rejection.EMPTY, Rejection.COPY, Rejection.LOW_REPUTATION})
+FAULTS = frozenset(
+    {
+        Rejection.BANNED,
+        Rejection.INVALID,
+        Rejection.EMPTY,
+        Rejection.OVERSIZED,
+        Rejection.COPY,
+        Rejection.LOW_REPUTATION,
+    }
+)
 """The rejections that say something about the guest. The others can happen to anybody."""
 
 
@@ -28,12 +37,14 @@ class GuestLog:
 
     Attributes:
         screened: The keys whose updates were rejected for one of `FAULTS`, the most recent one last.
+        num_withheld: The number of updates that were discarded with their whole pool.
     """
 
     def __init__(self, is_established: Callable[[bytes], bool]) -> None:
         self._is_established = is_established
         self._outcomes: dict[bytes, tuple[Outcome, ...]] = {}
         self.screened: dict[bytes, ScreenedKey] = {}
+        self.num_withheld = 0
 
     def get_outcomes(self, key: bytes) -> tuple[Outcome, ...]:
         return self._outcomes.get(key, ())
@@ -45,6 +56,8 @@ class GuestLog:
         if len(self._outcomes) > MAX_LOGGED_KEYS:
             new_keys = (key for key in self._outcomes if not self._is_established(key))
             del self._outcomes[next(new_keys, next(iter(self._outcomes)))]
+        if rejection is Rejection.WITHHELD:
+            self.num_withheld += 1
         if rejection is not None:
             self.count_rejection(update, rejection)
 

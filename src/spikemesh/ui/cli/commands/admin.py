@@ -42,7 +42,7 @@ from spikemesh.ui.cli.render.moderation import (
     format_time_since,
     print_outcome,
 )
-from spikemesh.ui.cli.render.text import escape_name, print_json, print_table
+from spikemesh.ui.cli.render.text import escape_name, format_names, print_json, print_table
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_token_progress, quote_path
 
@@ -262,7 +262,7 @@ def log(
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
     in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. A pool is
-    the sum of some guests' updates, which a sealer has published. `--json` lists its guests.
+    the sum of some guests' updates, which a sealer has published. `--json` lists all its guests.
 
     \b
     Example:
@@ -295,11 +295,14 @@ def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measur
 def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[object, ...]:
     mark = "*" if entry.loss_source == "worker" else " "
     loss = "" if entry.loss_nats is None else f"{loss_scale * entry.loss_nats:.4g}"
+    name = entry.name
+    if entry.guests is not None:
+        name = format_names([guest.name or guest.key[:ID_DIGITS] for guest in entry.guests])
     return (
         entry.id[:ID_DIGITS],
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
         entry.worker[:ID_DIGITS],
-        entry.name,
+        name,
         entry.invite if entry.guests is None else f"(pool of {format_count(len(entry.guests), 'guest')})",
         entry.round,
         format_bytes(entry.num_bytes),

@@ -198,6 +198,8 @@ def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]
     guests = f"{pooling.num_guests} known, {pooling.num_established} established"
     queued = format_count(pooling.num_queued, "update")
     yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
+    if pooling.num_withheld:
+        yield "withheld", f"{format_count(pooling.num_withheld, 'update')}, in pools that would have raised the loss"
     for index, guest in enumerate(pooling.screened[:MAX_SCREENED]):
         label = "screened out" if index == 0 else ""
         name = f"{guest.id[:10]} {escape_name(guest.name)}".strip()
