@@ -167,8 +167,12 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
 
 def test_a_guests_traffic_stops_growing_with_the_swarm() -> None:
     few, many, huge = (plan(is_public=True, num_workers=count) for count in (2, 200, 2000))
+    with_many_sealers = plan(is_public=True, num_workers=2000, num_sealers=32)
     assert few.timing.download_bytes_per_day < many.timing.download_bytes_per_day / 5
-    assert huge.timing.download_bytes_per_day == pytest.approx(many.timing.download_bytes_per_day, rel=0.01)
+    assert huge.timing.download_bytes_per_day <= many.timing.download_bytes_per_day
+    assert with_many_sealers.timing.download_bytes_per_day == pytest.approx(
+        many.timing.download_bytes_per_day, rel=0.01
+    )
     own_bytes_per_day = many.size.update_bytes * (1 + PROTOCOL_OVERHEAD) * 86_400 / many.timing.round_s
     assert many.timing.upload_bytes_per_day - many.timing.download_bytes_per_day == pytest.approx(own_bytes_per_day)
     assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf

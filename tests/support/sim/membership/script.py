@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from unittest import mock
 
+from spikemesh.errors import TransportError
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract
 from spikemesh.swarm.sync.gossip import GossipConfig
@@ -227,9 +228,13 @@ class _RandomHistory:
             await self._swarm.clock.sleep(1.0)
             for node in self._world.nodes:
                 # A node that is no member writes to a bucket only when its owner asks for it. Until then, it does not
-                # count as connected, and may be the only one to have an update.
+                # count as connected, and may be the only one to have an update or the sum of a manifest.
                 if node.buckets and not node.context.is_member and self._rng.random() < 0.1:
                     await node.buckets[0].sync(upload_all=True)
+                    # Repairs come last, so that they hide no fault in those of the members.
+                    if self._swarm.clock.monotonic_s() > deadline_s - HEALING_S / 2:
+                        with contextlib.suppress(TransportError):
+                            await node.buckets[0]._repair.run_once()
 
     # --- Checks
 
