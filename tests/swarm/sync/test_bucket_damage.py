@@ -139,7 +139,9 @@ def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: 
         assert run.has_converged(NEWCOMER)
         await run.start(ADMIN)
         await run.poll(16)
-        assert run.read_objects() == before
+        after = run.read_objects()
+        del after[run.kinds["receipts"][0]]  # A sealer writes this at every poll, to show guests that it is online.
+        assert after == before
 
     run_in_bucket(tmp_path, scenario)
 
