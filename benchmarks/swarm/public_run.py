@@ -3,7 +3,7 @@
 The parts are:
 
     guests       the loss of 16 emulated guests against that of 16 members, and how many updates are used
-    attacks      the same while 16 further keys attack, in each of eight ways
+    attacks      the same while 16 further keys attack, in each of nine ways
     many_guests  the same with 64 guests and no attack
     few_guests   the same with 3 guests, one sealer and the default options
     flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)
@@ -14,7 +14,7 @@ The parts are:
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
 
-The first four train for about 75 CPU minutes, and cache each run in benchmarks/results/public_run.
+The first four train for about 90 CPU minutes, and cache each run in benchmarks/results/public_run.
 """
 
 from __future__ import annotations

@@ -29,10 +29,10 @@ from spikemesh.swarm.pooling.limits import (
     estimate_delta_bytes,
 )
 
-CLOSE_S_PER_PARAMETER = 105e-9
-CLOSE_S_PER_VALUE = 375e-9
+CLOSE_S_PER_PARAMETER = 100e-9
+CLOSE_S_PER_VALUE = 225e-9
 """Closing a batch takes some passes over the model, and time to validate, score and add each value in the batch."""
-POOL_S_PER_PARAMETER = 30e-9
+POOL_S_PER_PARAMETER = 22e-9
 """The time for merging and sealing one pool. The benchmark `public_run` measures all three."""
 
 COPY_BYTES_PER_S = 2e9
