@@ -30,7 +30,7 @@ MAX_NEW_DOWNLOADS = 4
 """The concurrent downloads from established and from new keys, not counting those that have missed their deadline."""
 
 MAX_DOWNLOADS_PER_KEY = 2 * MAX_ESTABLISHED_UPDATES
-"""The most downloads from one key per batch. A failed or invalid one takes no room in it, and costs no reputation."""
+"""The most downloads from one key per batch. Failed or invalid downloads would otherwise have no limit."""
 
 MAX_SPOOL_BYTES = 1 << 42
 """A batch's temporary file may grow to this size, but only the ranges that were written take disk space."""

@@ -96,7 +96,7 @@ class Uploads:
         if len(self._permits) < NUM_PERMITS:
             return True
 
-        # An established guest outranks all other keys. Among equals, whoever has had the least comes first.
+        # An established guest outranks all other keys. Ties go to the key that was served least.
         def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, float]:
             return self._is_established(key), -self._earlier_use_s.get(key, 0.0) - current_use_s
 
