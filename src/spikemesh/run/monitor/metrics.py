@@ -95,11 +95,15 @@ class TensorBoardWriter:
         with os_errors("writing to", folder):
             self._writer = Writer(str(folder))
         self._step = -1
+        self._measured_losses: tuple[object, ...] = ()
 
     def write(self, stats: NodeStatistics) -> None:
-        """Write all metrics, unless the run has no new update since the last call."""
-        if stats.num_records > self._step:
-            self._step = stats.num_records
+        """Write all metrics, if there is a new update or a new loss of the merged model since the last call."""
+        # The merged model is measured after its newest update has arrived, and no further update follows the last one.
+        measured_losses = (stats.worker and stats.worker.held_out_loss, stats.validation_curve[-1:])
+        if stats.num_records > self._step or measured_losses != self._measured_losses:
+            self._step = max(self._step, stats.num_records)
+            self._measured_losses = measured_losses
             for name, value, _ in list_metrics(stats):
                 self._writer.add_scalar(name.replace("_", "/", 1), value, self._step, wall_time=stats.time_s)
             self._writer.flush()
