@@ -105,7 +105,7 @@ def _list_constants(*modules: ModuleType) -> dict[str, float]:
     """Return the numeric constants that the modules define themselves."""
     constants = {}
     for module in modules:
-        for name in re.findall(r"^([A-Z_]+) = \d", inspect.getsource(module), re.MULTILINE):
+        for name in re.findall(r"^([A-Z_]+) = -?\d", inspect.getsource(module), re.MULTILINE):
             constants[name] = getattr(module, name)
     return constants
 

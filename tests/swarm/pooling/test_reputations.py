@@ -102,12 +102,34 @@ def test_a_key_that_turns_hostile_loses_its_status_quickly_and_for_all_sealers()
     assert [guests[make_key(guest)].is_established for guest in range(3)] == [False, True, True]
 
 
-def test_a_key_that_turns_to_noise_loses_its_status() -> None:
+@pytest.mark.parametrize("num_each", [1, 8])
+def test_keys_that_turn_to_noise_lose_their_status_even_if_they_are_half_of_all(num_each: int) -> None:
     run = ToyRun()
-    run.establish([0])
-    for _ in range(10):
-        run.close(run.submit_noise([0]))
-    assert not run.get(0).is_established
+    run.establish(range(2 * num_each))
+    for _ in range(14):
+        run.close(run.submit_noise(range(num_each)) + run.submit_all(range(num_each, 2 * num_each)), num_workers=64)
+    assert [run.get(guest).is_established for guest in range(2 * num_each)] == [False] * num_each + [True] * num_each
+
+
+def test_established_keys_stay_in_use_when_all_scores_fall() -> None:
+    """Late in a run, an honest update is mostly noise. Here its score has a mean of about 0.8."""
+    run = ToyRun()
+    guests = range(12)
+    run.establish(guests)
+    rejections: list[Rejection | None] = []
+    for _ in range(24):
+        batch = [run.submit(guest, -0.0005 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
+        rejections += run.close(batch, num_workers=64).rejections
+    assert np.mean([run.get(guest).reputation for guest in guests]) < 1.2
+    assert count_used(rejections) >= 0.98 * len(rejections)
+
+
+def test_keys_that_all_turn_hostile_together_lose_their_status() -> None:
+    run = ToyRun()
+    run.establish(ESTABLISHED)
+    for _ in range(4):
+        run.close([run.submit(guest, -run.train()) for guest in ESTABLISHED])
+    assert not any(guest.is_established for guest in run.sealer.guests.values())
 
 
 def test_another_sealer_recovers_the_reputations_from_the_pools() -> None:

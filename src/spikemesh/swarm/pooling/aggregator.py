@@ -217,6 +217,7 @@ class Aggregator:
             if measurement.num_values < min_values:
                 candidate.rejection = Rejection.EMPTY
             reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
+        reputations.demote(candidate.key for candidate in candidates)
         return slopes
 
     def _try_both_norms(

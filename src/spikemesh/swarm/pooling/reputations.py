@@ -6,6 +6,7 @@ per hour. See docs/design/pooling.md for the reason for each rule.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -19,7 +20,15 @@ REPUTATION_RATE = 1 / 4
 """The weight of the latest score in a reputation, which starts at 0."""
 
 MIN_REPUTATION = 0.5
-"""Below this, a key is neither used nor established. For noise, a reputation has the standard deviation 0.38."""
+"""Below this, a new key is not used. For noise, a reputation has the standard deviation 0.38."""
+
+MAX_GAP_TO_PEERS = 2.0
+MIN_ESTABLISHED_REPUTATION = -1.0
+NUM_PEERS = 32
+"""All honest scores fall as the model improves, so an established key may fall below `MIN_REPUTATION` with its peers.
+
+Its peers are the established keys that were seen last. It must stay within that gap of them, and above that minimum.
+"""
 
 PROMOTION_REPUTATION = 1.5
 """From this reputation on, a key can become established. That takes at least three scores."""
@@ -104,13 +113,11 @@ class Reputations:
         return False
 
     def add_score(self, update: Update, score: float) -> None:
-        """Move the reputation of the update's signer toward `score`, and demote the key if it falls too low."""
+        """Move the reputation of the update's signer toward `score`."""
         guest = self.get(update.signer)
         reputation = guest.reputation + REPUTATION_RATE * (score - guest.reputation)
         if not guest.is_established:
             self.shared_reputation += SHARED_RATE * (score - self.shared_reputation)
-        elif reputation < MIN_REPUTATION:
-            self.demoted.add(guest.key)
         self._store(
             PoolEntry(
                 key=guest.key,
@@ -120,9 +127,26 @@ class Reputations:
                 num_tokens=0,
                 name=update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore"),
                 reputation=reputation,
-                is_established=guest.is_established and reputation >= MIN_REPUTATION,
+                is_established=guest.is_established,
             )
         )
+
+    def demote(self, keys: Iterable[bytes]) -> None:
+        """Take the status from those of the `keys` whose reputation is too low. Add the batch's scores first."""
+        threshold = self._compute_demotion_threshold()
+        for guest in map(self.get, keys):
+            if guest.is_established and guest.reputation < threshold:
+                self.demoted.add(guest.key)
+                self._store(msgspec.structs.replace(guest, is_established=False))
+
+    def _compute_demotion_threshold(self) -> float:
+        newest_first = (guest.reputation for guest in reversed(self.guests.values()) if guest.is_established)
+        ascending = sorted(itertools.islice(newest_first, NUM_PEERS))
+        if len(ascending) < MIN_ESTABLISHED_KEYS:
+            return MIN_REPUTATION
+        # A third of the peers reach this reputation, so attackers can lower it only if they are the other two thirds.
+        peers_reputation = ascending[2 * len(ascending) // 3]
+        return max(MIN_ESTABLISHED_REPUTATION, min(peers_reputation - MAX_GAP_TO_PEERS, MIN_REPUTATION))
 
     def promote(self, keys: Iterable[bytes], now_s: float) -> None:
         """Establish those of the `keys` whose reputation suffices, the best first, as far as the hourly rate allows."""
@@ -137,7 +161,8 @@ class Reputations:
 
     def is_reputable(self, key: bytes) -> bool:
         """Return whether the updates of `key` are worth using, if there is room for them."""
-        return self.get(key).reputation >= MIN_REPUTATION
+        guest = self.get(key)
+        return guest.is_established or guest.reputation >= MIN_REPUTATION
 
     def take_room(self, num_established_updates: int, num_new_updates: int) -> int:
         """Return how many of a batch's updates of new keys may be used, and charge those to the new keys' share."""
