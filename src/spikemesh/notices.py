@@ -138,6 +138,7 @@ class Code(StrEnum):
 
     # Events of `attach`: the user's model and loop
     NO_STEP_TAKEN = auto()
+    STEP_CAPTURED = auto()
     UPDATE_CLIPPED = auto()
     LOADED_WEIGHTS_DISCARDED = auto()
     PARAMETER_NOT_SHARED = auto()

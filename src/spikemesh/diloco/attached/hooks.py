@@ -3,10 +3,14 @@
 - Hooks on the attached optimizers report each step.
 - Hooks on the modules copy the weights before a `load_state_dict()`, so that it can be undone at the next step.
 - One global hook on all optimizers notices when the loop continues with a new optimizer.
+
+A CUDA graph runs the hooks only while it captures `optimizer.step()`, which changes no weight and forbids waiting for
+the GPU. They do nothing then. Its replays run no Python code, so the user reports them with `Swarm.after_replay`.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from functools import cache
 from weakref import WeakKeyDictionary, WeakSet
@@ -28,6 +32,11 @@ STEPS_TO_REPLACE = 2
 
 One step is no evidence, because a wrapper such as Lookahead and the optimizer inside it step in turn.
 """
+
+FIRST_STEP_TIMEOUT_S = 300.0
+"""Warn if the first step takes longer. A CUDA graph that was captured before `attach` gives no other sign."""
+
+REPLAY_HINT = "If a CUDA graph replays `optimizer.step()`, call `swarm.after_replay()` after each replay."
 
 
 class Hooks:
@@ -55,6 +64,9 @@ class Hooks:
         _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
         _ACTIVE_HOOKS.add(self)
         _observe_all_optimizers()
+        self._first_step_timer = threading.Timer(FIRST_STEP_TIMEOUT_S, _warn_of_no_step)
+        self._first_step_timer.daemon = True
+        self._first_step_timer.start()
 
     def _observe_optimizers(self) -> None:
         for handle in self._step_handles:
@@ -70,6 +82,7 @@ class Hooks:
     def remove(self) -> None:
         """Remove all hooks, and undo a `load_state_dict` since the last step."""
         _ACTIVE_HOOKS.discard(self)
+        self._first_step_timer.cancel()
         for handle in (*self._handles, *self._step_handles):
             handle.remove()
         for module in self._modules:
@@ -97,6 +110,9 @@ class Hooks:
             log_notice(Notice.warning(Code.LOADED_WEIGHTS_DISCARDED, text, hint=hint))
 
     def _begin_step(self, optimizer: Optimizer, *_: object) -> None:
+        if is_capturing():
+            self._note_capture()
+            return
         self._num_missed[optimizer] = 0
         self._undo_load()
         self._is_stepping = True
@@ -104,13 +120,34 @@ class Hooks:
     def _end_step(self, *_: object) -> None:
         if self._is_stepping:  # An optimizer that calls `super().step()` runs its hooks twice.
             self._is_stepping = False
-            self._after_step()
+            self._report_step()
+
+    def _report_step(self) -> None:
+        self._first_step_timer.cancel()
+        self._after_step()
+
+    def _note_capture(self) -> None:
+        if not self._model.has_cuda_graph:
+            text = "a CUDA graph is capturing optimizer.step(), and spikemesh cannot see its replays"
+            hint = "Call `swarm.after_replay()` after each replay. Otherwise no round ends."
+            log_notice(Notice.warning(Code.STEP_CAPTURED, text, hint=hint))
+        self._model.has_cuda_graph = True
+
+    def after_replay(self) -> None:
+        """Report a step that a CUDA graph has taken."""
+        self._model.has_cuda_graph = True
+        self._undo_load()
+        self._report_step()
 
     def after_any_step(self, optimizer: Optimizer) -> None:
         """Follow the loop to a new optimizer. This is called for all optimizers of the process."""
         if optimizer in self._num_missed:
             return
         parameters = _collect_parameters(optimizer)
+        if is_capturing():
+            if not parameters.isdisjoint(self._model.trainable.values()):
+                self._note_capture()
+            return
         if optimizer not in self._checked:
             self._checked.add(optimizer)
             self._warn_of_unshared(parameters)
@@ -136,7 +173,18 @@ class Hooks:
         self._undo_load()
         if new is self._model.optimizers[-1]:
             for _ in range(STEPS_TO_REPLACE):  # Report the steps that the new optimizer has already taken.
-                self._after_step()
+                self._report_step()
+
+
+def is_capturing() -> bool:
+    """Return whether a CUDA graph is recording this thread's work, instead of the GPU doing it."""
+    # Without the first condition, this would initialize CUDA, or fail in a build of torch that lacks it.
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def _warn_of_no_step() -> None:
+    text = "the optimizer that was passed to `attach` has not taken a step yet, so nothing is being published"
+    log_notice(Notice.warning(Code.NO_STEP_TAKEN, text, hint=REPLAY_HINT))
 
 
 def _collect_parameters(optimizer: Optimizer) -> set[Tensor]:

@@ -59,6 +59,9 @@ class AttachedModel:
     Args:
         evaluate: Returns the model's held-out loss.
         sample_loss: Returns the differentiable loss on the batch that a seed selects.
+
+    Attributes:
+        has_cuda_graph: Whether a CUDA graph takes the optimizers' steps, and so relies on the addresses of their state.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class AttachedModel:
     ) -> None:
         self.module = module
         self.optimizers = optimizers
+        self.has_cuda_graph = False
         self._evaluate = evaluate
         self._sample_loss = sample_loss
         self._sharded_modules = [child for child in module.modules() if isinstance(child, FSDPModule)]
@@ -346,12 +350,23 @@ class AttachedModel:
         """
         self._command("reset")
         for optimizer in self.optimizers:
-            optimizer.state.clear()
+            if self.has_cuda_graph:  # Its replays would go on writing to the freed memory.
+                _zero_state(optimizer)
+            else:
+                optimizer.state.clear()
         for name, initial in self._initial_buffers.items():
             buffer = self.find(name)
             is_dense = buffer is not None and buffer.layout == torch.strided and not buffer.is_quantized
             if is_dense and not np.isfinite(to_array(_get_shard(self.get(name)))).all():
                 self._set_shard(name, _get_shard(initial))
+
+
+def _zero_state(optimizer: Optimizer) -> None:
+    """Set the optimizer's state to zero in place, which is how Adam and SGD with momentum start."""
+    for state in optimizer.state.values():
+        for value in state.values():
+            if isinstance(value, Tensor):
+                value.zero_()
 
 
 def _parse_seeds(text: str) -> list[int]:

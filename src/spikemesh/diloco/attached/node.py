@@ -21,6 +21,7 @@ import msgspec
 from torch import Tensor
 
 from spikemesh.diloco.attached.description import describe_model
+from spikemesh.diloco.attached.hooks import REPLAY_HINT
 from spikemesh.diloco.attached.local_model import AttachedLocalModel
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.pacing import Pacer
@@ -254,7 +255,7 @@ class AttachedNode:
                     "the weights have changed, but the optimizer that was passed to `attach` took no step. Nothing was "
                     "published, and the model keeps its weights"
                 )
-                log_notice(Notice.warning(Code.NO_STEP_TAKEN, text))
+                log_notice(Notice.warning(Code.NO_STEP_TAKEN, text, hint=REPLAY_HINT))
                 return self
             is_flushed = self._publish_last_round(blocked_s)
             if is_flushed and self._is_running():

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from spikemesh import errors
-from spikemesh.diloco.attached.hooks import Hooks, is_attached
+from spikemesh.diloco.attached.hooks import Hooks, is_attached, is_capturing
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.node import AttachedNode, Ending
 from spikemesh.diloco.attached.start import Settings, iter_folders
@@ -63,6 +63,7 @@ def attach(
             require gradients and belong to `optimizer`. So are its buffers and small frozen parameters, up to 16 MiB.
         optimizer: The optimizer, or a list of optimizers in the order in which they step. It is not saved or restored.
             If the loop goes on with a new optimizer for the same parameters, that one takes its place.
+            If a CUDA graph captures its step, call `Swarm.after_replay` after each replay.
         run: A new folder creates a run from the model's current weights. A ticket joins a run, and the folder of an
             earlier call resumes it. Both replace the model's weights with the run's.
         sync_every: The number of steps per round. "auto" starts with 50, and lengthens rounds to at most 500 steps if
@@ -237,6 +238,20 @@ class Swarm:
             self._node.after_step()
             self._model.release()
 
+    def after_replay(self) -> None:
+        """Count a step that a CUDA graph has taken. Call this after each replay of a graph with `optimizer.step()`.
+
+        A replay runs no hooks, so this does what `optimizer.step()` otherwise would. It changes the weights in place,
+        which keeps the graph valid. With `torch.distributed`, call it on all ranks. After `close`, it has no effect.
+
+        Raises:
+            ValueError: If it is called during the capture.
+        """
+        if is_capturing():
+            raise ValueError("after_replay cannot be captured in a CUDA graph. Call it after graph.replay()")
+        if self._hooks is not None:
+            self._hooks.after_replay()
+
     @property
     def run(self) -> Run:
         """A handle to the node's folder, for statistics and moderation. With several ranks, only rank 0 has one."""
@@ -247,6 +262,8 @@ class Swarm:
     def log(self, *, loss: float | Tensor | None = None, num_tokens: int = 0) -> None:
         """Report progress for `spikemesh status`. A loss that is on a GPU is read at most once per second.
 
+        While a CUDA graph is being captured, this has no effect. Call it after each replay instead.
+
         Args:
             loss: The training loss of the latest step, in any unit.
             num_tokens: The number of tokens or samples since the last call.
@@ -255,7 +272,7 @@ class Swarm:
             raise ValueError(f"the loss must be one number, got a tensor of shape {[*loss.shape]}")
         if num_tokens < 0:
             raise ValueError(f"num_tokens must not be negative, got {num_tokens}")
-        if self._node is not None:
+        if self._node is not None and not is_capturing():
             self._node.log(loss, int(num_tokens))
 
     def invite(self, name: str | None = None) -> str:
