@@ -57,7 +57,7 @@ def device(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedDevice]:
     device = simulated_device.register()
     device.owner = None
     device.violations.clear()
-    monkeypatch.setattr("spikemesh.lm.train.device.select_device", lambda name, _: "cpu" if name == "cpu" else NAME)
+    monkeypatch.setattr("spikemesh.lm.train.device.select_device", lambda name, *_: "cpu" if name == "cpu" else NAME)
     yield device
     assert not device.violations
 

@@ -112,10 +112,10 @@ def prepare_training(
     if config.data:
         check_separate_folders(folder.path, Path(decode_dataset(config.data)))
     if config.device not in ("auto", "cpu"):
-        from spikemesh.lm.train.device import select_device
+        from spikemesh.lm.train.device import require_device
 
         thread = training.get_or_make_thread()
-        thread.submit(select_device, config.device).result()
+        thread.submit(require_device, config.device).result()
         training = replace(training, thread=thread)
     if not config.data:
         return training

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ import torch
 import spikemesh
 from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
 from spikemesh.lm.train.device import plan_screening
@@ -30,6 +33,7 @@ class Machine:
     has_gpu_kernels: bool = True
     has_triton: bool = False
     has_cpu_bf16: bool = False
+    is_mps_faster: bool = True
 
     def plan(
         self,
@@ -43,6 +47,7 @@ class Machine:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
             patch.setattr(device, "find_fused_problem", lambda *_: None if self.has_triton else "not supported")
             patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
+            patch.setattr(device, "_is_mps_faster", lambda *_: self.is_mps_faster)
             patch.setattr(device, "import_kernels", lambda _: None)
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
             patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
@@ -82,6 +87,43 @@ class Machine:
 )
 def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
     assert str(machine.plan(preset)) == expected
+
+
+def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
+    slow = Machine(gpu="mps", is_mps_faster=False)
+    assert Machine(gpu="mps").plan("25m").device == "mps"
+    assert slow.plan("25m").device == "cpu"
+    assert slow.plan("25m", device="mps").device == "mps"
+
+
+@pytest.mark.parametrize(("mps_s", "expected"), [(0.0, True), (math.inf, False), (None, False)])
+def test_the_apple_gpu_is_timed_against_the_cpu(
+    mps_s: float | None, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The CPU is really timed. With None, the GPU lacks an operation."""
+    time_block = device._time_block
+
+    def time_either(config: ModelConfig, num_sequences: int, name: str) -> float:
+        if name == "cpu":
+            return time_block(config, num_sequences, name)
+        if mps_s is None:
+            raise NotImplementedError("the operator is not implemented for the MPS device")
+        return mps_s
+
+    monkeypatch.setattr(device, "_time_block", time_either)
+    assert device._is_mps_faster.__wrapped__(load_preset("nano").model, 2) is expected
+
+
+@pytest.mark.parametrize("has_triton", [False, True])
+def test_running_out_of_memory_leads_to_the_plans_of_smaller_gpus(has_triton: bool) -> None:
+    """Each GPU's plan is among the retries of a larger one, and checkpointing comes before a tiny micro-batch."""
+    plans = [Machine(gpu="cuda", gpu_gb=gb, has_triton=has_triton).plan("1b", 64) for gb in (200, 24, 8, 4, 2.5)]
+    for larger, smaller in itertools.pairwise(plans):
+        while larger not in (smaller, None):
+            larger = larger.shrink()
+        assert larger == smaller
+    plan = DevicePlan(device="cuda", micro_batch=16, fused=has_triton)
+    assert plan.shrink() == replace(plan, checkpointing=True)
 
 
 def test_memory_that_torch_has_cached_counts_as_free() -> None:

@@ -4,8 +4,8 @@ Both failures have the same remedy: discard the gradient, adjust one setting, an
 optimizer moments and carried neuron state do not change until a gradient is complete, so no work is lost.
 `torch.amp.GradScaler` is not used, because it skips the batch that overflowed.
 
-A *plan* (`DevicePlan`) holds the device, the precision and the micro-batch size. Shrinking it halves the micro-batch,
-or as a last resort turns on activation checkpointing.
+A *plan* (`DevicePlan`) holds the device, the precision and the micro-batch size. Shrinking it halves the micro-batch
+or turns on activation checkpointing, in the order in which `plan_training` would.
 
 Shape letters: B is the batch size and L is the sequence length.
 """

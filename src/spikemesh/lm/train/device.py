@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import gc
 import logging
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from functools import cache
 
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import (
     USABLE_FRACTION,
@@ -25,6 +28,7 @@ from spikemesh.lm.train.memory import (
     estimate_optimizer_bytes,
 )
 from spikemesh.lm.train.quantized_moments import import_kernels
+from spikemesh.lm.train.step import next_token_loss
 from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -43,6 +47,10 @@ SHARED_SCREENING_FRACTION = 1 / 3
 """A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""
 CPU_SCREENING_PASS_TOKENS = 1024
 """More tokens at once are hardly faster on a CPU, and take main memory that the node needs for other work."""
+MAX_TIMED_SEQUENCES = 64
+TIMED_SEQ_LEN = 16
+NUM_TIMED_PASSES = 3
+"""The work on which "auto" compares an Apple GPU with the CPU. Both take twice as long for twice the length."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,10 +89,23 @@ class DevicePlan:
         return torch.autocast(device, DTYPES[self.precision])
 
     def shrink(self) -> DevicePlan | None:
-        """Halve the micro-batch or, if it is 1, turn on checkpointing. Return None if neither is possible."""
-        if self.micro_batch > 1:
+        """Return the next plan to try if this one does not fit in memory, or None if this is the smallest.
+
+        Memory can be saved by checkpointing, which makes a step a third slower, or by halving the micro-batch.
+        """
+        if self.device == "cpu":
+            is_halving_cheap = self.micro_batch > 1
+        elif self.fused:  # Halving is cheap until the kernels' memory reads become too small.
+            is_halving_cheap = self.micro_batch > MIN_FUSED_MICRO_BATCH
+        else:  # The plain layers are limited by the number of kernel launches, which halving doubles.
+            is_halving_cheap = False
+        if is_halving_cheap:
             return replace(self, micro_batch=self.micro_batch // 2)
-        return None if self.checkpointing else replace(self, checkpointing=True)
+        if not self.checkpointing:
+            return replace(self, checkpointing=True)
+        if self.micro_batch > 1:  # Half as many sequences may fit without checkpointing.
+            return replace(self, micro_batch=self.micro_batch // 2, checkpointing=False)
+        return None
 
     def estimate_bytes(self, config: ModelConfig, train_config: TrainConfig) -> int:
         """Estimate the peak memory on the device during a step."""
@@ -139,7 +160,7 @@ def plan_training(
         InsufficientMemory: Even one sequence at a time does not fit.
     """
     layout = config.layout
-    device = select_device(device, layout)
+    device = select_device(device, config, train_config)
     precision = select_precision(precision, device, layout)
     if train_config.moment_bits == 8:
         import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
@@ -211,7 +232,7 @@ def plan_screening(
         InsufficientMemory: Even one sequence at a time does not fit.
     """
     layout = config.layout
-    device = select_device(device, layout)
+    device = select_device(device, config, train_config)
     if device == "mps" and is_training:  # Two threads cannot use an Apple GPU at the same time.
         device = "cpu"
         precision = "auto"
@@ -255,35 +276,65 @@ def iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
     plan: DevicePlan | None = largest
     while plan is not None:
         yield plan
-        # Memory can be saved by checkpointing, which makes a step a third slower, or by halving the micro-batch.
-        if plan.device == "cpu":
-            is_halving_slower = False
-        elif plan.fused:  # Halving is cheap until the kernels' memory reads become too small.
-            is_halving_slower = plan.micro_batch <= MIN_FUSED_MICRO_BATCH
-        else:  # The plain layers are limited by the number of kernel launches, which halving doubles.
-            is_halving_slower = True
-        if is_halving_slower:
-            yield replace(plan, checkpointing=True)
         plan = plan.shrink()
 
 
-def select_device(name: str, layout: ModelLayout | None = None) -> str:
+def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> str:
     """Resolve "auto", or check that the machine has the device `name`.
 
-    "auto" prefers CUDA, then Apple's MPS, then the CPU. A small model such as `nano` stays on the CPU.
+    "auto" takes CUDA if it can, and Apple's MPS if that is faster than the CPU. A small model such as `nano` stays on
+    the CPU.
 
     Raises:
         SpikemeshError: torch does not find the device.
     """
-    if name == "auto":
-        suits_gpu = layout is None or layout.num_parameters >= SMALL_MODEL_PARAMETERS
-        return next((gpu for gpu in ("cuda", "mps") if suits_gpu and _has_device(gpu)), "cpu")
+    if name != "auto":
+        require_device(name)
+        return name
+    if config.layout.num_parameters < SMALL_MODEL_PARAMETERS:
+        return "cpu"
+    if _has_device("cuda"):
+        return "cuda"
+    if _has_device("mps") and _is_mps_faster(config, min(train_config.batch_size, MAX_TIMED_SEQUENCES)):
+        return "mps"
+    return "cpu"
+
+
+def require_device(name: str) -> None:
+    """Raise `SpikemeshError` unless torch can compute on the device "cpu", "cuda" or "mps"."""
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
         raise SpikemeshError(
             f"torch {torch.__version__} found no usable {kind} GPU.", hint="Train on the CPU (--device cpu)."
         )
-    return name
+
+
+@cache
+def _is_mps_faster(config: ModelConfig, num_sequences: int) -> bool:
+    """Time both devices, once per process. MPS runs the recurrences as torch loops, and the CPU has C++ kernels."""
+    try:
+        return _time_block(config, num_sequences, "mps") < _time_block(config, num_sequences, "cpu")
+    except RuntimeError as error:  # MPS lacks some operations, depending on the versions of torch and macOS.
+        _warn_unusable("mps", error)
+        return False
+
+
+def _time_block(config: ModelConfig, num_sequences: int, device: str) -> float:
+    """Return the seconds for the gradient of a model with one block of `config`, on short sequences of bytes."""
+    plan = DevicePlan(
+        device=device, precision=select_precision("auto", device, config.layout), micro_batch=num_sequences
+    )
+    model = SpikingLM(config.replace(num_layers=1, vocab_size=BYTE_VOCAB_SIZE, merges="")).to(device)
+    sequences = torch.zeros(num_sequences, TIMED_SEQ_LEN + 1, dtype=torch.int64, device="cpu")
+    times_s = []
+    for _ in range(NUM_TIMED_PASSES):
+        start_s = time.perf_counter()
+        with plan.autocast():
+            loss, _ = next_token_loss(model, sequences)
+        loss.backward()  # type: ignore[no-untyped-call]
+        loss.item()  # This waits for the work that is queued on the device.
+        times_s.append(time.perf_counter() - start_s)
+    return min(times_s)  # The first pass also compiles the device's kernels.
 
 
 def select_precision(name: str, device: str, layout: ModelLayout) -> str:
@@ -317,8 +368,12 @@ def _can_compute(device: str) -> bool:
     try:
         return bool(torch.ones(2, device=device).sum() == 2)
     except RuntimeError as error:
-        logging.getLogger("spikemesh").warning("cannot use the %s device: %s", device, str(error).partition("\n")[0])
+        _warn_unusable(device, error)
         return False
+
+
+def _warn_unusable(device: str, error: RuntimeError) -> None:
+    logging.getLogger("spikemesh").warning("cannot use the %s device: %s", device, str(error).partition("\n")[0])
 
 
 def _has_native_bf16(device: str) -> bool:

@@ -133,8 +133,8 @@ Device = Literal["auto", "cpu", "cuda", "mps"]
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
 
 DEVICE_HELP = (
-    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses a GPU if there is one, except "
-    "for small models such as `tiny` and `nano`."
+    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses an NVIDIA GPU, or an Apple "
+    "GPU that is faster than the CPU, except for small models such as `tiny` and `nano`."
 )
 PRECISION_HELP = (
     "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "

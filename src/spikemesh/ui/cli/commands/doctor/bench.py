@@ -168,7 +168,7 @@ def _choose_plans(
             allow_fused=allow_fused,
         )
 
-    device_type = select_device(device, configs.model.layout)
+    device_type = select_device(device, configs.model, configs.train)
     report.add("device", get_device_name(device_type))
     if device_type == "cuda":
         major, minor = torch.cuda.get_device_capability()
