@@ -9,6 +9,7 @@ import shutil
 import signal
 import tempfile
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -36,12 +37,18 @@ atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors
 # No test may contact the public relays. The processes that a test starts inherit this.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
 
-# Triton runs its kernels on the CPU in this mode, which it selects when it is imported.
-os.environ.setdefault("TRITON_INTERPRET", "1")
-
 # The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+@pytest.fixture
+def emulated_t4() -> Iterator[None]:
+    """Let the fused operations take CPU tensors. Their kernels are compiled for a T4 and run in the PTX emulator."""
+    from tests.support.ptx import emulate  # It imports torch, which most tests do not need.
+
+    with emulate(75):
+        yield
 
 
 def is_long_file(path: Path) -> bool:

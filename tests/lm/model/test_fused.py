@@ -1,4 +1,4 @@
-"""`FusedModel` computes what the plain modules do. Its kernels run in Triton's interpreter."""
+"""`FusedModel` computes what the plain modules do. Its kernels run in the PTX emulator."""
 
 from __future__ import annotations
 
@@ -10,15 +10,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.lm.layers.fused import copy_head
 from spikemesh.lm.model import ModelState, SpikeMeter, SpikingLM, initialize
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
 pytestmark = pytest.mark.long
-
-pytest.importorskip("triton")
 
 CONFIGS = {
     "full": FULL_CONFIG,
@@ -30,9 +27,8 @@ CONFIGS = {
 
 
 @pytest.fixture(autouse=True)
-def few_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The interpreter's time grows with the number of programs, and hardly with their size."""
-    monkeypatch.setattr(copy_head, "AGES_PER_PROGRAM", 4096)
+def use_emulator(emulated_t4: None) -> None:
+    """Every test in this file launches kernels."""
 
 
 def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:

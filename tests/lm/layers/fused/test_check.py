@@ -20,7 +20,7 @@ from spikemesh.lm.model import fused_check
 from spikemesh.lm.model.fused_check import find_fused_problem, iter_cases
 from tests.lm.model.conftest import FULL_CONFIG
 
-pytest.importorskip("triton")
+pytestmark = pytest.mark.usefixtures("emulated_t4")
 
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 0)

@@ -7,30 +7,22 @@ import json
 import os
 import subprocess
 import sys
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
-from unittest.mock import patch
 
-import numpy as np
 import pytest
 import torch
 
-from benchmarks.model.support.kernel_traffic import count_kernel_bytes
 from spikemesh.lm.layers.copy_head import compute_copy_head
 from spikemesh.lm.layers.functional import list_lif_cases
-from spikemesh.lm.layers.fused import copy_head
 from spikemesh.lm.layers.fused.check import draw, run_both_passes
 from spikemesh.lm.layers.fused.copy_head import fused_copy_head
 from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.layers.fused.neurons import fused_lif
-from spikemesh.lm.model import FusedModel, SpikingLM
 from spikemesh.lm.model.fused_check import Shape, iter_cases
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from tests.lm.model.conftest import FULL_CONFIG
 
-pytest.importorskip("triton")
+pytestmark = pytest.mark.usefixtures("emulated_t4")
 
 ROOT = Path(__file__).parents[4]
 KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
@@ -55,8 +47,7 @@ def test_copy_head_matches_the_plain_one_where_documents_end(num_tokens: int) ->
     tokens = choices[torch.randint(len(choices), (num_tokens, 2), generator=torch.Generator().manual_seed(1))]
     factors = random(4).exp(), random(min(num_tokens, 12)).exp(), torch.tensor([0.75]), torch.tensor([0.5])
     inputs = random(6, 2, 40_001), tokens, *factors
-    with patch.object(copy_head, "LOGITS_PER_PROGRAM", 1 << 16):  # Each program takes long in the interpreter.
-        actual = run_both_passes(lambda *x: [fused_copy_head(*x)], inputs)
+    actual = run_both_passes(lambda *x: [fused_copy_head(*x)], inputs)
     expected = run_both_passes(lambda *x: [compute_copy_head(*x)], inputs)
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4)
 
@@ -85,77 +76,6 @@ def test_a_current_that_overflowed_does_not_poison_the_potential() -> None:
 def test_a_kernel_rejects_mixed_devices() -> None:
     with pytest.raises(RuntimeError, match="mixes the devices"):
         launch("neurons.forward", (1,), x=torch.ones(1), beta=torch.ones(1, device="meta"))
-
-
-@dataclass
-class Traffic:
-    """The bytes that the benchmarks count for one launch, and those that the interpreter has loaded and stored."""
-
-    name: str
-    counted: int
-    moved: int = 0
-
-
-@pytest.fixture
-def traffic(monkeypatch: pytest.MonkeyPatch) -> list[Traffic]:
-    """Record each launch. Also fail on an access outside the kernel's tensors, which the interpreter would allow."""
-    from triton.runtime.interpreter import InterpretedFunction, InterpreterBuilder
-
-    launches: list[Traffic] = []
-    tensors: list[torch.Tensor] = []
-    run = InterpretedFunction.run
-
-    def record_tensors(kernel: Any, **arguments: Any) -> None:
-        name = f"{kernel.fn.__module__.rpartition('.')[2]}.{kernel.fn.__name__}"
-        launches.append(Traffic(name, count_kernel_bytes(name, arguments["grid"], arguments)))
-        tensors[:] = [value for value in arguments.values() if isinstance(value, torch.Tensor)]
-        run(kernel, **arguments)
-
-    monkeypatch.setattr(InterpretedFunction, "run", record_tensors)
-
-    def count(method: str, pointer_index: int, mask_index: int, num_accesses: int) -> None:
-        original = getattr(InterpreterBuilder, method)
-
-        def wrapper(builder: object, *args: Any, **options: Any) -> Any:
-            element_bytes = args[pointer_index].get_element_ty().primitive_bitwidth // 8
-            pointers, mask = np.broadcast_arrays(args[pointer_index].data, args[mask_index].data)
-            addresses = pointers[mask.astype(bool)]
-            launches[-1].moved += num_accesses * element_bytes * addresses.size
-            if addresses.size:
-                first = int(addresses.min())
-                last = int(addresses.max())
-                assert any(x.data_ptr() <= first and last < x.data_ptr() + x.nbytes for x in tensors), launches[-1].name
-            return original(builder, *args, **options)
-
-        monkeypatch.setattr(InterpreterBuilder, method, wrapper)
-
-    # The interpreter turns loads and stores without a mask into these too.
-    count("create_masked_load", 0, 1, num_accesses=1)
-    count("create_masked_store", 0, 2, num_accesses=1)
-    count("create_atomic_rmw", 1, 3, num_accesses=2)
-    return launches
-
-
-@pytest.mark.long
-def test_counted_traffic_is_every_load_and_store(traffic: list[Traffic]) -> None:
-    model = FusedModel(SpikingLM(FULL_CONFIG.replace(num_layers=1, d_ff=72)), torch.float16)
-    logits, _ = model(torch.arange(15).view(5, 3))
-    logits.sum().backward()
-    cases = list_lif_cases(torch.float32)
-    run_both_passes(cases[0].fused, cases[0].inputs)
-
-    assert len({entry.name for entry in traffic}) == NUM_KERNELS
-    for entry in traffic:
-        if entry.name.startswith("copy_head.sum_votes"):  # Its count is the worst case, which the next test reaches.
-            assert entry.moved < entry.counted
-        else:
-            assert entry.moved == entry.counted, entry.name
-
-
-def test_copy_head_has_its_counted_traffic_when_everything_matches(traffic: list[Traffic]) -> None:
-    factors = [torch.ones(size, requires_grad=True) for size in (4, 150, 1, 1)]
-    fused_copy_head(torch.zeros(5, 2, 1100), torch.zeros(200, 2, dtype=torch.int64), *factors).sum().backward()
-    assert [entry.moved for entry in traffic] == [entry.counted for entry in traffic] != []
 
 
 def find_aliased_loop_variables(function: ast.FunctionDef) -> set[str]:

@@ -1,0 +1,31 @@
+"""Run the fused kernels without a GPU, by emulating the PTX (NVIDIA's virtual assembly) that Triton compiles them to.
+
+    with emulate(75):  # The compute capability of a T4.
+        events, v = fused_lif(x, v, beta, threshold, 2.0, 1)
+
+Each register is a NumPy vector with one entry per thread, so an instruction runs for a whole grid at once. What a GPU
+would let pass silently raises a `KernelError` here: an access that is out of bounds or misaligned, a read of shared
+memory that nobody has written, and a data race.
+
+Read `compiler.py`, `parser.py` and `machine.py` in this order. To add an instruction, see `instructions/decoding.py`.
+"""
+
+from tests.support.ptx.compiler import compile_kernel, emulate
+from tests.support.ptx.errors import KernelError, UnknownInstructionError
+from tests.support.ptx.machine import Kernel, execute
+from tests.support.ptx.memory import Access, materialize
+from tests.support.ptx.parser import Instruction
+from tests.support.ptx.threads import Observer
+
+__all__ = [
+    "Access",
+    "Instruction",
+    "Kernel",
+    "KernelError",
+    "Observer",
+    "UnknownInstructionError",
+    "compile_kernel",
+    "emulate",
+    "execute",
+    "materialize",
+]
