@@ -113,8 +113,9 @@ REASONS = {
     ),
     "not delivered": Reason(
         "no sealer had taken it when the next round ended",
-        "The sealers may be busy or offline, or your upload may be too slow. If you have limited it, raise the limit "
-        "(--max-mbit). With your own training loop, use longer rounds.",
+        "That is normal for a fast node during its first few pools, which take only one update from each new guest. "
+        "Otherwise the sealers may be busy or offline, or your upload may be too slow. If you have limited it, raise "
+        "the limit (--max-mbit). With your own training loop, use longer rounds.",
     ),
 }
 """The words for each `Rejection`, and for an update that has not reached a sealer."""
