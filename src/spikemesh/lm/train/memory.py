@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEY_GROUPS, NUM_KEYS
+from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEYS
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
@@ -141,8 +141,8 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     stream = (4 + value_bytes) * config.d_model  # both of its parts
     currents = value_bytes * (2 if config.gate else 1) * config.d_ff
     input_neurons = stream + value_bytes * config.d_model  # the summed stream, the potentials and the events
-    # A fast-weight head saves its inputs, its output, the float32 rows that it overwrites, and a flag for each key.
-    head_record = value_bytes * (HEAD_INPUTS + HEAD_DIM) + 4 * NUM_KEY_GROUPS * HEAD_DIM + NUM_KEYS
+    # A fast-weight head saves its inputs, its output, the float32 update of its rows, and a flag for each key.
+    head_record = value_bytes * (HEAD_INPUTS + HEAD_DIM) + 4 * HEAD_DIM + NUM_KEYS
     block = input_neurons + currents + 2 * value_bytes * config.num_hidden + config.fast_weight_heads * head_record
     saved = config.num_layers * (stream if checkpointing else block)
 
@@ -151,6 +151,7 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     copy_head = (4 + value_bytes) * config.vocab_size if config.copy_length else 0  # the votes and the head's logits
     in_head = head_neurons + copy_head + LOSS_BYTES_PER_LOGIT * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
+    in_block += config.fast_weight_heads * 8 * (HEAD_DIM + NUM_KEYS)  # two gradients per value, and two per flag
     return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
 
 

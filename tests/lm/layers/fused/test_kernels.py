@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("emulated_t4")
 
 ROOT = Path(__file__).parents[4]
 KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
-NUM_KERNELS = 10
+NUM_KERNELS = 13
 LONG_SHAPES = [pytest.param(shape, marks=pytest.mark.long) for shape in (Shape(9, 8, 64), Shape(4, 2, 131))]
 
 

@@ -1,22 +1,32 @@
-"""The Triton kernels of the fast weights, an associative memory. `layers/fused/fast_weights.py` launches them.
+"""Triton kernels of the fast weights, an associative memory with 64 rows of 32 values per head.
 
-Each head stores a row of 32 numbers for each of 64 keys, which form 8 groups. A token's 97 inputs to a head are the key
-scores, a value and a write gate. The highest score of each group *wins*. A token moves the rows of the previous token's
-winners toward its value, and then reads the rows of its own winners. With `flags` as the one-hot winners:
+L tokens take L + 1 *steps*. The `flags` of a step mark the rows that won at the previous token. The step reads these
+rows, which gives that token's output, and then writes the next token's value to them. So the first step has no output,
+and the last one writes nothing. The backward pass is the same recurrence in reverse:
 
-    error = value - mean(flagged rows)
-    flagged rows = ROW_DECAY * flagged rows + error / (1 + (1 + gate)**2)
-    y = 2 * mean(rows of the new winners)
+    forward                                        backward
+    read = sum(rows[flags])                        grad_update = sum(grad_rows[flags])
+    y = 2 * read / 8                               grad_value = strength * grad_update
+    update = strength * (value - read / 8)         grad_read = (2 * grad_y - grad_value) / 8
+    rows[flags] = decay * rows[flags] + update     grad_rows[flags] = decay * grad_rows[flags] + grad_read
 
-One program handles one head in one batch row, and keeps its rows in registers as [groups, keys per group, values]. A
-state is [batch, heads, rows and then flags]. `y`, `old_rows` and `written` have one *record* per step, batch row and
-head, in that order.
+The gradient of the flags is the sum of a *read term*, `rows @ grad_read`, and a *write term*, `grad_rows @ update`.
+Both use their matrix as it was before the step.
+
+A sum across threads is slow, so each kernel is one warp whose threads own the axis that it does not sum over. In
+`forward` and `backward`, a thread owns one value of every row. In `replay`, which computes either term, it owns two
+whole rows. These three load their inputs one step ahead, because they have too few warps to hide the memory's latency.
+The other two kernels do the work that is not recurrent, for all tokens in parallel.
+
+A state is [batch, heads, rows and then flags]. The tensors that pass between the kernels have one *record* per head,
+step and batch row, in that order.
 """
 
 import triton
 import triton.language as tl
 
 from spikemesh.kernels.spiking import fast_weights as sizes
+from spikemesh.lm.layers.fused import fast_weights as launcher
 from spikemesh.lm.layers.fused.kernels import kernel
 
 NUM_GROUPS = tl.constexpr(sizes.NUM_KEY_GROUPS)
@@ -25,6 +35,36 @@ NUM_KEYS = tl.constexpr(sizes.NUM_KEYS)
 HEAD_DIM = tl.constexpr(sizes.HEAD_DIM)
 STATE_SIZE = tl.constexpr(sizes.HEAD_STATE_SIZE)
 ROW_DECAY = tl.constexpr(sizes.ROW_DECAY)
+PADDED_INPUTS = tl.constexpr(launcher.PADDED_INPUTS)
+TOKENS_PER_PROGRAM = tl.constexpr(launcher.TOKENS_PER_PROGRAM)
+GATE = tl.constexpr(sizes.NUM_KEYS + sizes.HEAD_DIM)  # The inputs of a head are its scores, its value and its gate.
+
+
+@triton.jit
+def _locate_inputs(token, num_tokens, heads_per_group):
+    """Return the offset of this program's head in [matrix groups, tokens, heads per group, padded inputs]."""
+    head = tl.program_id(1)
+    group = (head // heads_per_group).to(tl.int64)
+    first = group * num_tokens * heads_per_group + head % heads_per_group
+    return (first + token.to(tl.int64) * heads_per_group) * PADDED_INPUTS
+
+
+@triton.jit
+def _locate_output(token):
+    """Return the offsets of this program's head in [tokens, heads, values]."""
+    return (token.to(tl.int64) * tl.num_programs(1) + tl.program_id(1)) * HEAD_DIM + tl.arange(0, HEAD_DIM)
+
+
+@triton.jit
+def _locate_record(token, num_tokens, batch_size):
+    """Return the record of this program's head for the step that writes `token`."""
+    return tl.program_id(1).to(tl.int64) * (num_tokens + batch_size) + token
+
+
+@triton.jit
+def _locate_state():
+    """Return the offset of this program's batch row and head in a state."""
+    return (tl.program_id(0) * tl.num_programs(1) + tl.program_id(1)).to(tl.int64) * STATE_SIZE
 
 
 @triton.jit
@@ -33,139 +73,188 @@ def _list_keys():
 
 
 @triton.jit
-def _list_old_values():
-    """Return the offsets in a record of the rows that one token overwrites, [groups, values]."""
-    return tl.arange(0, NUM_GROUPS)[:, None] * HEAD_DIM + tl.arange(0, HEAD_DIM)[None, :]
+def _list_rows():
+    """Return the offsets of the rows in a head's state, as [groups, keys per group, values]."""
+    return _list_keys()[:, :, None] * HEAD_DIM + tl.arange(0, HEAD_DIM)[None, None, :]
 
 
 @triton.jit
-def _load_state(state):
-    """Load a head's rows, and its flags for the latest winners."""
-    keys = _list_keys()
-    rows = tl.load(state + keys[:, :, None] * HEAD_DIM + tl.arange(0, HEAD_DIM)[None, None, :])
-    return rows, tl.load(state + NUM_KEYS * HEAD_DIM + keys)
+def _compute_strength(gate):
+    shifted = 1.0 + gate.to(tl.float32)
+    return 1.0 / (1.0 + shifted * shifted)
 
 
 @triton.jit
-def _store_state(state, rows, flags):
-    keys = _list_keys()
-    tl.store(state + keys[:, :, None] * HEAD_DIM + tl.arange(0, HEAD_DIM)[None, None, :], rows)
-    tl.store(state + NUM_KEYS * HEAD_DIM + keys, flags)
+def _get_decay(step, num_steps):
+    """Return the factor on the flagged rows. The last step only reads them."""
+    return tl.where(step < num_steps, ROW_DECAY, 1.0)
 
 
 @triton.jit
-def _pick(rows, flags):
+def _pick(rows, flagged):
     """Return the flagged row of each group, [groups, values]."""
-    return tl.sum(rows * flags[:, :, None], 1)
+    # A multiplication merges with the sum into one instruction per row, and a selection would need three.
+    return tl.sum(rows * flagged.to(tl.float32)[:, :, None], 1)
 
 
 @triton.jit
-def _load_inputs(inputs):
-    """Load a token's key scores, value and gate."""
-    scores = tl.load(inputs + _list_keys()).to(tl.float32)
-    value = tl.load(inputs + NUM_KEYS + tl.arange(0, HEAD_DIM)).to(tl.float32)
-    gate = tl.load(inputs + NUM_KEYS + HEAD_DIM).to(tl.float32)
-    return scores, value, gate
-
-
-@triton.jit
-def _prepare_write(value, gate, old):
-    """Return the error and the strength of a write to the rows `old`."""
-    return value - tl.sum(old, 0) / NUM_GROUPS, 1.0 / (1.0 + (1.0 + gate) * (1.0 + gate))
-
-
-@triton.jit
-def _locate_inputs(token, head, heads_per_group, num_tokens, head_stride):
-    """Return the offset of a head's inputs in [matrix groups, tokens, heads per group, head_stride]."""
-    group = (head // heads_per_group).to(tl.int64)
-    return ((group * num_tokens + token) * heads_per_group + head % heads_per_group) * head_stride
+def _add(rows, flagged, changes):
+    """Add `changes` [groups, values] to the flagged row of each group."""
+    return rows + flagged.to(tl.float32)[:, :, None] * changes[:, None, :]
 
 
 @kernel
-def forward(x, state, y, last_state, old_rows, written, num_steps, heads_per_group, head_stride):
-    """Run the memory. For the backward pass, save which rows each token overwrites, and their old values."""
-    row = tl.program_id(0)
-    head = tl.program_id(1)
-    batch_size = tl.num_programs(0)
-    num_heads = tl.num_programs(1)
-    state_offset = (row * num_heads + head).to(tl.int64) * STATE_SIZE
-    keys = _list_keys()
-    rows, flags = _load_state(state + state_offset)
-
-    for step in range(num_steps):
-        token = step * batch_size + row
-        record = token.to(tl.int64) * num_heads + head
-        offset = _locate_inputs(token, head, heads_per_group, num_steps * batch_size, head_stride)
-        scores, value, gate = _load_inputs(x + offset)
-
-        old = _pick(rows, flags)
-        tl.store(old_rows + record * NUM_GROUPS * HEAD_DIM + _list_old_values(), old)
-        tl.store(written + record * NUM_KEYS + keys, flags.to(tl.int8))
-        error, strength = _prepare_write(value, gate, old)
-        update = error * strength
-        rows = tl.where(flags[:, :, None] > 0.0, rows * ROW_DECAY + update[None, None, :], rows)
-
-        winners = tl.argmax(scores, 1)
-        flags = (tl.arange(0, GROUP_SIZE)[None, :] == winners[:, None]).to(tl.float32)
-        recalled = tl.sum(_pick(rows, flags), 0) * (2.0 / NUM_GROUPS)
-        tl.store(y + record * HEAD_DIM + tl.arange(0, HEAD_DIM), recalled)
-
-    _store_state(last_state + state_offset, rows, flags)
+def find_winners(x, flags, num_tokens, batch_size, heads_per_group):
+    """Set the flags of all steps but the first. The first of equal scores wins."""
+    tokens = tl.program_id(0) * TOKENS_PER_PROGRAM + tl.arange(0, TOKENS_PER_PROGRAM)[:, None, None]
+    exists = tokens < num_tokens
+    keys = _list_keys()[None, :, :]
+    scores = tl.load(x + _locate_inputs(tokens, num_tokens, heads_per_group) + keys, exists, 0.0)
+    winners = tl.argmax(scores.to(tl.float32), 2, keep_dims=True)
+    flagged = tl.arange(0, GROUP_SIZE)[None, None, :] == winners
+    records = _locate_record(tokens + batch_size, num_tokens, batch_size)
+    tl.store(flags + records * NUM_KEYS + keys, flagged.to(tl.int8), exists)
 
 
 @kernel
-def backward(
-    x,
-    last_state,
-    old_rows,
-    written,
-    grad_y,
-    grad_last_state,
-    grad_x,
-    grad_state,
-    num_steps,
-    heads_per_group,
-    head_stride,
-):
-    """Undo the writes from the last to the first, and compute the gradients on the way."""
+def forward(x, state, flags, y, updates, last_state, num_steps, heads_per_group):
+    """Run the memory. Also save the updates, and the flags of the first step."""
     row = tl.program_id(0)
-    head = tl.program_id(1)
     batch_size = tl.num_programs(0)
-    num_heads = tl.num_programs(1)
-    state_offset = (row * num_heads + head).to(tl.int64) * STATE_SIZE
+    num_tokens = num_steps * batch_size
     keys = _list_keys()
     values = tl.arange(0, HEAD_DIM)
-    rows, flags = _load_state(last_state + state_offset)
-    grad_rows, grad_flags = _load_state(grad_last_state + state_offset)
 
-    for num_done in range(num_steps):
-        token = (num_steps - 1 - num_done) * batch_size + row
-        record = token.to(tl.int64) * num_heads + head
-        offset = _locate_inputs(token, head, heads_per_group, num_steps * batch_size, head_stride)
-        scores, value, gate = _load_inputs(x + offset)
-        grad_read = tl.load(grad_y + record * HEAD_DIM + values).to(tl.float32) * (2.0 / NUM_GROUPS)
-        previous_flags = tl.load(written + record * NUM_KEYS + keys).to(tl.float32)
-        old = tl.load(old_rows + record * NUM_GROUPS * HEAD_DIM + _list_old_values())
+    rows = tl.load(state + _locate_state() + _list_rows())
+    flagged = tl.load(state + _locate_state() + NUM_KEYS * HEAD_DIM + keys).to(tl.int8)
+    tl.store(flags + _locate_record(row, num_tokens, batch_size) * NUM_KEYS + keys, flagged)
+    inputs = x + _locate_inputs(row, num_tokens, heads_per_group)
+    value = tl.load(inputs + NUM_KEYS + values, num_steps > 0, 0.0)
+    gate = tl.load(inputs + GATE, num_steps > 0, 0.0)
 
-        # The read. The gradient of the winners' flags reaches the scores as if the flags were a softmax.
-        grad_flags += tl.sum(rows * grad_read[None, None, :], 2)
-        grad_rows += flags[:, :, None] * grad_read[None, None, :]
-        soft = tl.exp(scores - tl.max(scores, 1)[:, None])
-        soft /= tl.sum(soft, 1)[:, None]
-        tl.store(grad_x + offset + keys, soft * (grad_flags - tl.sum(soft * grad_flags, 1)[:, None]))
+    for step in range(num_steps + 1):
+        token = step * batch_size + row
+        record = _locate_record(token, num_tokens, batch_size)
+        next_inputs = x + _locate_inputs(token + batch_size, num_tokens, heads_per_group)
+        next_value = tl.load(next_inputs + NUM_KEYS + values, step + 1 < num_steps, 0.0)
+        next_gate = tl.load(next_inputs + GATE, step + 1 < num_steps, 0.0)
+        # The last step keeps its flags, because they belong to the new state.
+        next_flagged = tl.load(flags + (record + batch_size) * NUM_KEYS + keys, step < num_steps, flagged)
 
-        # The write, which used the previous token's winners.
-        flags = previous_flags
-        rows = tl.where(flags[:, :, None] > 0.0, old[:, None, :], rows)
-        error, strength = _prepare_write(value, gate, old)
-        grad_update = tl.sum(_pick(grad_rows, flags), 0)
-        grad_error = grad_update * strength
-        grad_gate = tl.sum(grad_update * error, 0) * -2.0 * (1.0 + gate) * strength * strength
-        tl.store(grad_x + offset + NUM_KEYS + values, grad_error)
-        tl.store(grad_x + offset + NUM_KEYS + HEAD_DIM, grad_gate)
-        update = (error * strength)[None, None, :]
-        grad_old = (-grad_error / NUM_GROUPS)[None, None, :]
-        grad_flags = tl.sum(grad_rows * update + rows * grad_old, 2)
-        grad_rows = tl.where(flags[:, :, None] > 0.0, grad_rows * ROW_DECAY + grad_old, grad_rows)
+        picked = _pick(rows, flagged)
+        mean = tl.sum(picked, 0) / NUM_GROUPS
+        tl.store(y + _locate_output(token - batch_size), 2.0 * mean, step > 0)
+        update = tl.where(step < num_steps, _compute_strength(gate) * (value.to(tl.float32) - mean), 0.0)
+        tl.store(updates + record * HEAD_DIM + values, update)
+        rows = _add(rows, flagged, (_get_decay(step, num_steps) - 1.0) * picked + update[None, :])
 
-    _store_state(grad_state + state_offset, grad_rows, grad_flags)
+        value = next_value
+        gate = next_gate
+        flagged = next_flagged
+
+    tl.store(last_state + _locate_state() + _list_rows(), rows)
+    tl.store(last_state + _locate_state() + NUM_KEYS * HEAD_DIM + keys, flagged)
+
+
+@kernel
+def backward(x, flags, grad_y, grad_last_state, grad_values, grad_reads, grad_state, num_steps, heads_per_group):
+    """Carry the gradient of the rows from the last step to the first."""
+    row = tl.program_id(0)
+    batch_size = tl.num_programs(0)
+    num_tokens = num_steps * batch_size
+    keys = _list_keys()
+    values = tl.arange(0, HEAD_DIM)
+
+    grad_rows = tl.load(grad_last_state + _locate_state() + _list_rows())
+    flagged = tl.load(flags + _locate_record(num_tokens + row, num_tokens, batch_size) * NUM_KEYS + keys)
+    grad_output = tl.load(grad_y + _locate_output(num_tokens + row - batch_size), num_steps > 0, 0.0)
+    gate = tl.zeros((), x.dtype.element_ty)
+
+    for step in range(num_steps, -1, -1):
+        token = step * batch_size + row
+        record = _locate_record(token, num_tokens, batch_size)
+        next_grad_output = tl.load(grad_y + _locate_output(token - 2 * batch_size), step > 1, 0.0)
+        next_gate = tl.load(x + _locate_inputs(token - batch_size, num_tokens, heads_per_group) + GATE, step > 0, 0.0)
+        next_flagged = tl.load(flags + (record - batch_size) * NUM_KEYS + keys, step > 0, 0)
+
+        picked = _pick(grad_rows, flagged)
+        grad_value = tl.where(step < num_steps, _compute_strength(gate) * tl.sum(picked, 0), 0.0)
+        tl.store(grad_values + record * HEAD_DIM + values, grad_value)
+        grad_read = (2.0 * grad_output.to(tl.float32) - grad_value) / NUM_GROUPS
+        tl.store(grad_reads + record * HEAD_DIM + values, grad_read)
+        grad_rows = _add(grad_rows, flagged, (_get_decay(step, num_steps) - 1.0) * picked + grad_read[None, :])
+
+        grad_output = next_grad_output
+        gate = next_gate
+        flagged = next_flagged
+
+    tl.store(grad_state + _locate_state() + _list_rows(), grad_rows)
+
+
+@kernel
+def replay(start, flags, addends, factors, products, num_steps, direction):
+    """Compute the read terms or the write terms, by repeating `forward` (direction 1) or `backward` (-1).
+
+    The rows begin as the state `start`. Each step stores `rows @ factor`, and then writes its addend to the rows.
+    """
+    row = tl.program_id(0)
+    batch_size = tl.num_programs(0)
+    keys = tl.arange(0, NUM_KEYS)
+    values = tl.arange(0, HEAD_DIM)
+
+    # The rows are transposed, [values, keys]. After a load with two axes, Triton would spread the values over the
+    # threads, because they are contiguous in memory.
+    index = tl.arange(0, HEAD_DIM * NUM_KEYS)
+    rows = tl.load(start + _locate_state() + index % NUM_KEYS * HEAD_DIM + index // NUM_KEYS)
+    rows = tl.reshape(rows, HEAD_DIM, NUM_KEYS)
+    step = tl.where(direction > 0, 0, num_steps)
+    record = _locate_record(step * batch_size + row, num_steps * batch_size, batch_size)
+    addend = tl.load(addends + record * HEAD_DIM + values)
+    factor = tl.load(factors + record * HEAD_DIM + values)
+    flagged = tl.load(flags + record * NUM_KEYS + keys)
+
+    for num_done in range(num_steps + 1):
+        next_record = record + direction * batch_size
+        next_addend = tl.load(addends + next_record * HEAD_DIM + values, num_done < num_steps, 0.0)
+        next_factor = tl.load(factors + next_record * HEAD_DIM + values, num_done < num_steps, 0.0)
+        next_flagged = tl.load(flags + next_record * NUM_KEYS + keys, num_done < num_steps, 0)
+
+        tl.store(products + record * NUM_KEYS + keys, tl.sum(rows * factor[:, None], 0))
+        rows = tl.where(flagged[None, :] != 0, _get_decay(step, num_steps) * rows + addend[:, None], rows)
+
+        step += direction
+        record = next_record
+        addend = next_addend
+        factor = next_factor
+        flagged = next_flagged
+
+
+@kernel
+def backward_inputs(x, updates, grad_values, read_terms, write_terms, grad_x, num_tokens, batch_size, heads_per_group):
+    """Compute the gradients of the scores, the values and the gates, and set those of the padding to zero."""
+    tokens = tl.program_id(0) * TOKENS_PER_PROGRAM + tl.arange(0, TOKENS_PER_PROGRAM)[:, None]
+    exists = tokens < num_tokens
+    offsets = _locate_inputs(tokens, num_tokens, heads_per_group)
+    records = _locate_record(tokens, num_tokens, batch_size)
+
+    # A token's winners are the flags of the next step. Their gradient reaches the scores as if they were a softmax.
+    keys = _list_keys()[None, :, :]
+    next_step = (records + batch_size)[:, :, None] * NUM_KEYS + keys
+    grad_winners = tl.load(read_terms + next_step, exists[:, :, None], 0.0)
+    grad_winners += tl.load(write_terms + next_step, exists[:, :, None], 0.0)
+    scores = tl.load(x + offsets[:, :, None] + keys, exists[:, :, None], 0.0).to(tl.float32)
+    soft = tl.exp(scores - tl.max(scores, 2, keep_dims=True))
+    soft /= tl.sum(soft, 2, keep_dims=True)
+    grad_scores = soft * (grad_winners - tl.sum(soft * grad_winners, 2, keep_dims=True))
+    tl.store(grad_x + offsets[:, :, None] + keys, grad_scores, exists[:, :, None])
+
+    values = tl.arange(0, HEAD_DIM)[None, :]
+    grad_value = tl.load(grad_values + records * HEAD_DIM + values, exists, 0.0)
+    tl.store(grad_x + offsets + NUM_KEYS + values, grad_value, exists)
+
+    # The strength's derivative is -2 * (1 + gate) * strength**2. Both `update` and `grad_value` include the strength.
+    update = tl.load(updates + records * HEAD_DIM + values, exists, 0.0)
+    gate = tl.load(x + offsets + GATE, exists, 0.0).to(tl.float32)
+    grad_gate = -2.0 * (1.0 + gate) * tl.sum(grad_value * update, 1, keep_dims=True)
+    gate_and_padding = tl.where(values == 0, grad_gate, 0.0)
+    tl.store(grad_x + offsets + GATE + values, gate_and_padding, exists & (GATE + values < PADDED_INPUTS))
