@@ -206,7 +206,7 @@ def _passes_comparison(device: torch.device, dtype: torch.dtype) -> bool:
     return problem is None
 
 
-def list_lif_cases(dtype: torch.dtype, shape: tuple[int, int, int] = (6, 3, 100)) -> list[Case]:
+def list_lif_cases(dtype: torch.dtype, shape: tuple[int, int, int] = (11, 3, 100)) -> list[Case]:
     """Return the start-up comparison of the Triton kernel, for currents of `dtype` and `shape` [L, B, N]."""
     length, batch_size, num_neurons = shape
     random = partial(draw, torch.Generator().manual_seed(0))

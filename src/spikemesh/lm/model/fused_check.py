@@ -40,9 +40,13 @@ TEXT = b"the spike, then the spikes, and then a train of spikes. " * 3
 
 
 class Shape(NamedTuple):
-    """The size of the compared activations. By default, every kernel has several programs, and the last is not full."""
+    """The size of the compared activations.
 
-    length: int = 5
+    By default, every kernel has several programs and the neurons load several groups of tokens. The last program and
+    the last group are not full.
+    """
+
+    length: int = 11
     batch_size: int = 13
     num_neurons: int = 70
 

@@ -29,8 +29,8 @@ from spikemesh.lm.layers.fused.launch import count_blocks, launch
 
 MAX_TAPS = 4
 """The longest convolution that the kernel keeps in registers."""
-BLOCK_SIZE = 256
-"""Lanes per program. With two lanes per thread, enough loads are in flight to hide the memory's latency."""
+BLOCK_SIZE = 128
+"""Lanes per program. That is one per thread, which leaves the registers for the tokens that it loads in advance."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,13 +17,9 @@ from spikemesh.lm.layers.fused.kernels import kernel
 
 
 @triton.jit
-def load_gated(x, gate, offsets, mask):
-    """Load x * silu(gate), or x if there is no gate."""
-    values = tl.load(x + offsets, mask=mask, other=0.0).to(tl.float32)
-    if gate is not None:
-        gates = tl.load(gate + offsets, mask=mask, other=0.0).to(tl.float32)
-        values *= gates * tl.sigmoid(gates)
-    return values
+def apply_gate(values, gates):
+    """Return values * silu(gates)."""
+    return values * (gates * tl.sigmoid(gates))
 
 
 @triton.jit
@@ -43,7 +39,9 @@ def sum_products(x, gate, branch, total, other, sums, num_features, num_tokens, 
     The values are the gated `x`, or `x + branch`, which is then stored in `total`.
     """
     tokens, offsets, mask = _locate_tile(num_features, num_tokens, tile_size)
-    values = load_gated(x, gate, offsets, mask)
+    values = tl.load(x + offsets, mask=mask, other=0.0).to(tl.float32)
+    if gate is not None:
+        values = apply_gate(values, tl.load(gate + offsets, mask=mask, other=0.0).to(tl.float32))
     if branch is not None:
         values += tl.load(branch + offsets, mask=mask, other=0.0).to(tl.float32)
         tl.store(total + offsets, values, mask=mask)
