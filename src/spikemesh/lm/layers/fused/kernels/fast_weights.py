@@ -1,5 +1,7 @@
 """Triton kernels of the fast weights, an associative memory with 64 rows of 32 values per head.
 
+`fused/fast_weights.py` explains the inputs and the winners. A write has the *strength* 1 / (1 + (1 + gate)**2).
+
 L tokens take L + 1 *steps*. The `flags` of a step mark the rows that won at the previous token. The step reads these
 rows, which gives that token's output, and then writes the next token's value to them. So the first step has no output,
 and the last one writes nothing. The backward pass is the same recurrence in reverse:
@@ -13,10 +15,10 @@ and the last one writes nothing. The backward pass is the same recurrence in rev
 The gradient of the flags is the sum of a *read term*, `rows @ grad_read`, and a *write term*, `grad_rows @ update`.
 Both use their matrix as it was before the step.
 
-A sum across threads is slow, so each kernel is one warp whose threads own the axis that it does not sum over. In
-`forward` and `backward`, a thread owns one value of every row. In `replay`, which computes either term, it owns two
-whole rows. These three load their inputs one step ahead, because they have too few warps to hide the memory's latency.
-The other two kernels do the work that is not recurrent, for all tokens in parallel.
+A sum across threads is slow, so a recurrent kernel runs one warp per head and batch row, whose threads divide the axis
+that it does not sum over. In `forward` and `backward`, a thread owns one value of every row. In `replay`, which
+computes either term, it owns two whole rows. These three kernels load their inputs one step ahead, because they have
+too few warps to hide the memory's latency. The other two do the work that is not recurrent, for all tokens in parallel.
 
 A state is [batch, heads, rows and then flags]. The tensors that pass between the kernels have one *record* per head,
 step and batch row, in that order.
