@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,9 +15,10 @@ from torch import Tensor
 
 from benchmarks.common.report import RESULTS
 from benchmarks.model.gpu_step import PRESETS, SPEEDS_PATH, format_speeds
+from benchmarks.model.support.gpt2_step import NUM_LAYERS, WIDTH, count_gpt2_step, list_shapes
 from benchmarks.model.support.gpu_counter import OperationCounter, count_step, extrapolate_costs
-from benchmarks.model.support.gpu_speed import Cost, Gpu, add_costs
-from benchmarks.model.support.kernel_traffic import replace_kernels
+from benchmarks.model.support.gpu_speed import T4, Cost, add_costs
+from benchmarks.model.support.kernel_launches import Launch, replace_kernels
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.planner import PROSE_BYTES_PER_TOKEN
@@ -82,7 +84,7 @@ def test_peak_counts_storages_while_they_live() -> None:
 
 
 def test_each_cost_takes_the_time_of_its_own_limit() -> None:
-    gpu = Gpu(free_bytes=0, bytes_per_s=10, uncoalesced_slowdown=3, half_flops_per_s=4, float_flops_per_s=2, launch_s=5)
+    gpu = replace(T4, bytes_per_s=10, uncoalesced_slowdown=3, half_flops_per_s=4, float_flops_per_s=2, launch_s=5)
     costs = [Cost(1, 100, uncoalesced_bytes=50), Cost(1, 100, half_flops=40, float_flops=40), Cost(8, 100)]
     assert [gpu.estimate_s([cost]) for cost in costs] == [20, 30, 40]
     assert gpu.estimate_s(costs) == 90
@@ -90,7 +92,7 @@ def test_each_cost_takes_the_time_of_its_own_limit() -> None:
 
 def test_counted_step_is_that_of_the_trainer() -> None:
     weights = np.zeros(CONFIG.layout.num_parameters, np.float32)
-    with OperationCounter() as counter, replace_kernels(counter.record_kernel):
+    with OperationCounter() as counter, replace_kernels(counter.record):
         trainer = Trainer(CONFIG, TRAIN_CONFIG, OuterConfig(), weights, np.zeros(1000, np.uint8), seed=0, plan=PLAN)
         trainer.train_step(0.5)
         counter.costs.clear()
@@ -117,6 +119,25 @@ def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, mo
     assert expected["bitsandbytes.adam"].traffic_bytes == pytest.approx(16 * num_weights, rel=0.01)
 
 
+@pytest.mark.parametrize(("has_triton", "kernels"), [(True, {"neurons.forward", "neurons.backward"}), (False, set())])
+def test_plain_step_runs_the_neuron_kernel_if_there_is_triton(has_triton: bool, kernels: set[str]) -> None:
+    config = CONFIG.replace(num_layers=1, fast_weight_heads=0, copy_length=0)
+    train_config = TRAIN_CONFIG.replace(batch_size=1, seq_len=2)
+    costs = count_step(config, train_config, replace(PLAN, fused=False), has_triton=has_triton).costs
+    assert {key.name for key in costs if isinstance(key, Launch)} == kernels
+
+
+@pytest.mark.long
+def test_baseline_has_the_parameters_and_the_arithmetic_of_gpt2() -> None:
+    """A weight takes 6 FLOP per token, and causal attention 7 per position and feature (Dao 2023)."""
+    num_parameters = sum(map(math.prod, list_shapes().values()))
+    assert round(num_parameters / 1e6) == 124
+    counts, micro_batch = count_gpt2_step(batch_size=2, seq_len=1024)
+    flops_per_token = add_costs(counts.costs.values()).half_flops / (2 * 1024)
+    assert flops_per_token == pytest.approx(6 * num_parameters + 7 * NUM_LAYERS * 1024 * WIDTH, rel=0.01)
+    assert micro_batch == 2
+
+
 @pytest.mark.parametrize(
     ("checkpointing", "budget", "peak_bytes"),
     [
@@ -125,7 +146,10 @@ def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, mo
     ],
 )
 def test_fused_step_stays_within_its_budget(checkpointing: bool, budget: Cost, peak_bytes: float) -> None:
-    """Each budget is just above the count. Before you raise one, check the targets of the benchmark `gpu_step`."""
+    """Each budget is just above the count. Before you raise one, check the targets of the benchmark `gpu_step`.
+
+    The traffic is that of the torch operators alone.
+    """
     counts = count_step(CONFIG, TRAIN_CONFIG, replace(PLAN, checkpointing=checkpointing))
     total = add_costs(counts.costs.values())
     for field, value, limit in zip(Cost._fields, total, budget, strict=True):

@@ -2,12 +2,12 @@
 
 The counts err on the high side:
 
-- An operator reads each input and writes each output at least once, and `kernel_traffic.py` counts every load and
-  store of a fused kernel. No cache helps, except within a matrix product.
+- An operator reads each input and writes each output at least once. No cache helps, except within a matrix product.
 - One operator can be several CUDA launches. `_count_launches` has upper bounds, which no profiler has confirmed.
 - torch has no `foreach` path for `meta`, so the norm of the gradient counts launches for each tensor.
 
-The counted step does not overflow fp16, which would repeat it.
+The counted step does not overflow fp16, which would repeat it. The launches of Triton kernels are only recorded here,
+and `kernel_counts.py` counts what they do.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.model.support.gpu_speed import Cost, add_costs
-from benchmarks.model.support.kernel_traffic import replace_kernels
+from benchmarks.model.support.kernel_launches import Launch, replace_kernels
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.adamw import AdamW
@@ -38,6 +38,11 @@ FILLS |= {"zero_", "fill_", "arange", "scalar_tensor"}
 COPIES = {"_to_copy", "copy_"}
 GATHERS = {"embedding", "index_select", "gather", "index"}
 PRODUCTS = {"mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_"}
+ATTENTION_PRODUCTS = {
+    "_scaled_dot_product_efficient_attention": 2,
+    "_scaled_dot_product_efficient_attention_backward": 5,
+}
+"""The matrix products in the baseline's attention. Its backward pass computes the scores again."""
 SCATTERS = {"scatter", "scatter_add", "index_add", "slice_backward", "select_backward", "constant_pad_nd"}
 SORTS = {"sort", "embedding_dense_backward", "index_put", "index_put_", "_index_put_impl_"}
 
@@ -47,25 +52,31 @@ TENSORS_PER_LAUNCH = 24
 ELEMENTS_PER_LAUNCH = 320 * 65536
 """One launch of an operator on lists takes at least this many tensors from each list, or this many elements."""
 
+Costs = dict[str | Launch, Cost]
+"""The work of a step, by the name of the operator or by the launch of a Triton kernel."""
+
 
 class StepCounts(NamedTuple):
     """The result of `count_step`."""
 
-    costs: dict[str, Cost]
-    """By the name of the operator or the fused kernel."""
+    costs: Costs
     peak_bytes: int
     """The peak of live tensors, including weights and moments. This omits the CUDA context and fragmentation."""
 
 
-def count_step(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> StepCounts:
+def count_step(
+    config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, *, has_triton: bool = True
+) -> StepCounts:
     """Count one whole step of the trainer with `plan`, whose device is ignored.
+
+    Without the fused kernels, a GPU still runs the neurons as a Triton kernel if it `has_triton`.
 
     Raises:
         RuntimeError: An operator mixed tensors of the device with tensors of the CPU.
     """
     plan = replace(plan, device="meta")
     train_config = train_config.replace(grad_clip=0.5)  # The gradient's norm reads as 1, and so is clipped.
-    with OperationCounter() as counter, replace_kernels(counter.record_kernel):
+    with OperationCounter() as counter, replace_kernels(counter.record, has_triton=has_triton):
         with torch.device("meta"):
             model = SpikingLM(config)
         optimizer = AdamW(model, train_config)
@@ -87,11 +98,17 @@ def _take_step(model: SpikingLM, optimizer: AdamW, train_config: TrainConfig, pl
 
 
 def count_peak_bytes(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> int:
-    """Return the peak of live tensors in a step of two micro-batches. The second has the gradients of the first."""
-    return count_step(config, train_config.replace(batch_size=2 * plan.micro_batch), plan).peak_bytes
+    """Return the peak of live tensors in a step of two micro-batches. The second has the gradients of the first.
+
+    The plain modules run their neurons as torch loops here, because they must also fit a GPU without Triton.
+    """
+    train_config = train_config.replace(batch_size=2 * plan.micro_batch)
+    return count_step(config, train_config, plan, has_triton=False).peak_bytes
 
 
-def extrapolate_costs(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> dict[str, Cost]:
+def extrapolate_costs(
+    config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, *, has_triton: bool = True
+) -> Costs:
     """Return the costs of `count_step` in a time that grows with neither the blocks nor the micro-batches.
 
     Each further block adds the same work, and so does each further micro-batch. The exception are a few launches of
@@ -100,18 +117,17 @@ def extrapolate_costs(config: ModelConfig, train_config: TrainConfig, plan: Devi
     num_full_parts, last_part = divmod(train_config.batch_size - 1, plan.micro_batch)
     last_part += 1
 
-    def count(num_layers: int, num_parts: int) -> dict[str, Cost]:
-        batch_size = last_part + num_parts * plan.micro_batch
-        counts = count_step(config.replace(num_layers=num_layers), train_config.replace(batch_size=batch_size), plan)
-        return counts.costs
+    def count(num_layers: int, num_parts: int) -> Costs:
+        shorter = train_config.replace(batch_size=last_part + num_parts * plan.micro_batch)
+        return count_step(config.replace(num_layers=num_layers), shorter, plan, has_triton=has_triton).costs
 
-    def count_blocks(num_further_blocks: int) -> dict[str, Cost]:
+    def count_blocks(num_further_blocks: int) -> Costs:
         return _extrapolate(lambda num_parts: count(1 + num_further_blocks, num_parts), num_full_parts)
 
     return _extrapolate(count_blocks, config.num_layers - 1)
 
 
-def _extrapolate(count: Callable[[int], dict[str, Cost]], x: int) -> dict[str, Cost]:
+def _extrapolate(count: Callable[[int], Costs], x: int) -> Costs:
     """Evaluate the affine function `count` at `x`, from its values at 0 and 1."""
     if x <= 1:
         return count(x)
@@ -133,21 +149,21 @@ class OperationCounter(TorchDispatchMode):
         memory_device: The type of the device whose live tensors are counted.
 
     Attributes:
-        costs: The costs so far, by the name of the operator or the fused kernel.
+        costs: The costs so far.
         peak_bytes: The peak of the tensors that were created or used within this context.
     """
 
     def __init__(self, memory_device: str = "meta") -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.costs: dict[str, Cost] = {}
+        self.costs: Costs = {}
         self.peak_bytes = 0
         self._live_bytes = 0
         self._memory_device = memory_device
         self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
-    def record_kernel(self, name: str, num_bytes: int) -> None:
-        """Count one launch of a kernel that is not a torch operator."""
-        self._record(name, Cost(launches=1, traffic_bytes=num_bytes))
+    def record(self, key: str | Launch, cost: Cost) -> None:
+        """Add `cost` to that of an operator or a launch."""
+        self.costs[key] = add_costs([self.costs.get(key, Cost()), cost])
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -156,14 +172,14 @@ class OperationCounter(TorchDispatchMode):
         for x in inputs:
             # On `meta`, `torch.tensor(values, device=...)` bypasses the dispatcher, so its result is a stranger here.
             if self._track(x) and x.is_meta:
-                self._record("tensor", Cost(launches=1, traffic_bytes=_count_bytes(x), synchronizations=1))
+                self.record("tensor", Cost(launches=1, traffic_bytes=_count_bytes(x), synchronizations=1))
         if func.is_view or name == "_unsafe_view":
             return func(*args, **kwargs)
 
         if not any(x.is_meta for x in inputs):
             result = func(*args, **kwargs)
         elif name == "_local_scalar_dense":
-            self._record("item", Cost(launches=1, synchronizations=1))
+            self.record("item", Cost(launches=1, synchronizations=1))
             return torch.ones((), dtype=args[0].dtype, device="cpu").item()
         elif name == "_to_copy" and kwargs.get("device", args[0].device).type == "cpu":
             result = torch.ones(args[0].shape, dtype=kwargs.get("dtype", args[0].dtype), device="cpu")
@@ -178,11 +194,8 @@ class OperationCounter(TorchDispatchMode):
         for x in outputs:
             self._track(x)
         if name not in ALLOCATIONS and any(x.is_meta for x in inputs + outputs):
-            self._record(name, _count_operator(func, args, kwargs, outputs))
+            self.record(name, _count_operator(func, args, kwargs, outputs))
         return result
-
-    def _record(self, name: str, cost: Cost) -> None:
-        self.costs[name] = add_costs([self.costs.get(name, Cost()), cost])
 
     def _track(self, x: Tensor) -> bool:
         """Count the memory of `x` until it is freed. Return whether it is new."""
@@ -248,6 +261,8 @@ def _count_operator(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], o
         return cost._replace(synchronizations=int(outputs[0].is_cpu or not non_blocking))
     if name in PRODUCTS:
         return add_costs([cost, _count_product(*inputs[-2:])])
+    if name in ATTENTION_PRODUCTS:  # A product has 2 * length FLOP per element, of which a causal mask skips half.
+        return cost._replace(half_flops=ATTENTION_PRODUCTS[name] * args[0].numel() * args[0].shape[-2])
     if name == "linalg_solve_triangular":
         return cost._replace(float_flops=args[0].numel() * args[1].shape[-1])
     is_transpose = name in (*COPIES, "clone") and _find_innermost_axis(inputs[0]) != _find_innermost_axis(outputs[0])
