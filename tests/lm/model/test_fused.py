@@ -51,11 +51,11 @@ def read(model: SpikingLM, tokens: Tensor) -> ModelState:
 
 @pytest.mark.parametrize("name", CONFIGS)
 def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np.int64]) -> None:
-    """The text continues an earlier one, and one row is reset, so gradients also pass through the state."""
+    """The 32 tokens continue an earlier text, and one row is reset, so gradients also pass through the state."""
     model = perturb(initialize(CONFIGS[name], tokens, seed=3))
     text = torch.from_numpy(tokens[:2])
     resets = torch.tensor([False, True])
-    batch = Batch(text[:, -8:], resets, read(model, text[:, :-8]))
+    batch = Batch(text[:, -17:], resets, read(model, text[:, :-17]))
     plan = DevicePlan(micro_batch=2)
     expected = take_step(model, batch, plan)
     actual = take_step(model, batch, replace(plan, fused=True))

@@ -10,7 +10,7 @@ memory that nobody has written, and a data race.
 Read `compiler.py`, `parser.py` and `machine.py` in this order. To add an instruction, see `instructions/decoding.py`.
 """
 
-from tests.support.ptx.compiler import compile_kernel, emulate
+from tests.support.ptx.compiler import Launch, compile_kernel, emulate, intercept_launches
 from tests.support.ptx.errors import KernelError, UnknownInstructionError
 from tests.support.ptx.machine import Kernel, execute
 from tests.support.ptx.memory import Access, materialize
@@ -22,10 +22,12 @@ __all__ = [
     "Instruction",
     "Kernel",
     "KernelError",
+    "Launch",
     "Observer",
     "UnknownInstructionError",
     "compile_kernel",
     "emulate",
     "execute",
+    "intercept_launches",
     "materialize",
 ]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import torch
@@ -18,6 +18,25 @@ from tests.support.ptx.threads import Observer
 _compiled: dict[tuple[object, ...], Kernel] = {}
 
 
+class Launch(NamedTuple):
+    """The arguments of `launch.run_kernel`."""
+
+    name: str
+    grid: tuple[int, ...]
+    arguments: Mapping[str, Any]
+    num_warps: int
+
+    def compile(self, capability: int) -> Kernel:
+        return compile_kernel(self.name, self.arguments, num_warps=self.num_warps, capability=capability)
+
+
+@contextmanager
+def intercept_launches(handle: Callable[[Launch], None]) -> Iterator[None]:
+    """Within this context, the fused operations call `handle` instead of launching a kernel."""
+    with patch("spikemesh.lm.layers.fused.launch.run_kernel", lambda *fields: handle(Launch(*fields))):
+        yield
+
+
 @contextmanager
 def emulate(capability: int, observer: Observer | None = None) -> Iterator[None]:
     """Within this context, the fused operations take CPU tensors, and their kernels run in the emulator.
@@ -27,11 +46,10 @@ def emulate(capability: int, observer: Observer | None = None) -> Iterator[None]
         observer: Is told about each instruction and each access to global memory.
     """
 
-    def run_kernel(name: str, grid: tuple[int, ...], arguments: Mapping[str, Any], num_warps: int) -> None:
-        kernel = compile_kernel(name, arguments, num_warps=num_warps, capability=capability)
-        execute(kernel, grid, arguments, observer=observer)
+    def run(launch: Launch) -> None:
+        execute(launch.compile(capability), launch.grid, launch.arguments, observer=observer)
 
-    with patch("spikemesh.lm.layers.fused.launch.run_kernel", run_kernel), _poison_new_tensors():
+    with intercept_launches(run), _poison_new_tensors():
         yield
 
 

@@ -16,11 +16,10 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.lm.layers import functional
 from spikemesh.lm.layers.fused import check
 from spikemesh.lm.layers.fused.check import Case, find_problem
+from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.model import fused_check
 from spikemesh.lm.model.fused_check import find_fused_problem, iter_cases
 from tests.lm.model.conftest import FULL_CONFIG
-
-pytestmark = pytest.mark.usefixtures("emulated_t4")
 
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 0)
@@ -35,12 +34,6 @@ def make_failing_case(error: Exception) -> Case:
         raise error
 
     return Case("a kernel", fail, fail, [])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.bfloat16], ids=str)
-def test_correct_kernels_pass(dtype: torch.dtype) -> None:
-    assert find_problem(lambda: [*iter_cases(dtype), *functional.list_lif_cases(dtype)], CPU, dtype) is None
 
 
 def test_a_gpu_that_rounds_differently_fires_the_same_events() -> None:
@@ -76,14 +69,22 @@ def test_one_wrong_number_is_found_in_any_output_or_gradient() -> None:
         assert compare(case._replace(fused=fault)) is not None
 
 
+def test_a_kernel_rejects_mixed_devices() -> None:
+    with pytest.raises(RuntimeError, match="mixes the devices"):
+        launch("neurons.forward", (1,), x=torch.ones(1), beta=torch.ones(1, device="meta"))
+
+
 def test_integers_must_be_equal() -> None:
     rows = [torch.tensor([1 << 24])]
     assert compare(Case("rows", lambda x: [x + 1], lambda x: [x], rows)) is not None
 
 
 def test_comparison_does_not_disturb_a_forward_pass() -> None:
+    def make_cases() -> list[Case]:
+        return [case._replace(fused=case.plain) for case in functional.list_lif_cases(torch.float32, (2, 1, 3))]
+
     def layer(x: Tensor) -> Tensor:
-        assert find_problem(partial(functional.list_lif_cases, torch.float32, (2, 1, 3)), CPU, torch.float32) is None
+        assert find_problem(make_cases, CPU, torch.float32) is None
         return x.sin()
 
     x = torch.zeros(3, requires_grad=True)

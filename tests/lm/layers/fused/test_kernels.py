@@ -1,45 +1,79 @@
-"""The Triton kernels without a GPU: their results and their traffic in the interpreter, and their compilation."""
+"""The kernels, as Triton compiles them for each GPU, compute in the PTX emulator what the plain layers do."""
 
 from __future__ import annotations
 
-import ast
-import json
-import os
-import subprocess
-import sys
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
 
 from spikemesh.lm.layers.copy_head import compute_copy_head
 from spikemesh.lm.layers.functional import list_lif_cases
-from spikemesh.lm.layers.fused.check import draw, run_both_passes
+from spikemesh.lm.layers.fused.check import Case, draw, find_problem, run_both_passes
 from spikemesh.lm.layers.fused.copy_head import fused_copy_head
-from spikemesh.lm.layers.fused.launch import launch
 from spikemesh.lm.layers.fused.neurons import fused_lif
-from spikemesh.lm.model.fused_check import Shape, iter_cases
+from spikemesh.lm.model.fused_check import Shape
+from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from tests.lm.layers.fused.targets import T4_FP32, TARGETS, Target, list_cases
+from tests.support.ptx import emulate
 
-pytestmark = pytest.mark.usefixtures("emulated_t4")
+pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[4]
-KERNELS = ROOT / "src/spikemesh/lm/layers/fused/kernels"
-NUM_KERNELS = 13
-LONG_SHAPES = [pytest.param(shape, marks=pytest.mark.long) for shape in (Shape(9, 8, 64), Shape(4, 2, 131))]
+AWKWARD_SHAPES = [Shape(1, 1, 3), Shape(2, 3, 5), Shape(9, 8, 64), Shape(7, 2, 131)]
+"""A sequence can be shorter than the convolution or an unrolled loop, and the last program may or may not be full."""
 
 
-@pytest.mark.parametrize("shape", [Shape(1, 1, 3), Shape(2, 3, 5), *LONG_SHAPES], ids=str)
-def test_kernels_match_the_plain_layers(shape: Shape) -> None:
-    """A sequence can be shorter than the convolution, and sizes may or may not fill the last program."""
-    for case in (*iter_cases(torch.float32, shape), *list_lif_cases(torch.float32, shape)):
+def assert_matches(case: Case, target: Target) -> None:
+    """Compare the outputs and the gradients, allowing for the rounding errors of the target's dtype."""
+    with emulate(target.capability):
         actual = run_both_passes(case.fused, case.inputs)
-        expected = run_both_passes(case.plain, case.inputs)
-        torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4, msg=lambda text, c=case: f"{c.name}: {text}")
+    expected = run_both_passes(case.plain, [x.float() if x.is_floating_point() else x for x in case.inputs])
+    for index, (one, other) in enumerate(zip(actual, expected, strict=True)):
+        largest = float(other.abs().max()) if other.numel() else 0.0
+        # The error of a sum depends on the size of its terms, and not on that of the result.
+        atol = 1e-4 if target.dtype == torch.float32 else 2 * torch.finfo(target.dtype).eps * max(1.0, largest)
+        label = f"{case.name}, result {index}: {{}}"
+        torch.testing.assert_close(one, other, rtol=1e-4, atol=atol, check_dtype=False, msg=label.format)
+
+
+def avoid_ties(case: Case) -> Case:
+    """Move thresholds until no event depends on a rounding error. Among many potentials, a few always do."""
+    *others, threshold, v = (x.float() for x in case.inputs)
+    while True:
+        lower, higher = (case.plain(*others, threshold + shift, v)[-3] for shift in (-5e-6, 5e-6))
+        is_close = (lower != higher).flatten(1).any(1).roll(-1)  # These neurons write their events one row down.
+        if not is_close.any():
+            return case._replace(inputs=(*case.inputs[:-2], threshold, v))
+        threshold = threshold + 1e-3 * is_close
+
+
+@pytest.mark.parametrize("target", TARGETS, ids=str)
+def test_the_comparison_at_startup_passes(target: Target) -> None:
+    with emulate(target.capability):
+        assert find_problem(partial(list_cases, target.dtype), torch.device("cpu"), target.dtype) is None
+
+
+@pytest.mark.parametrize("shape", AWKWARD_SHAPES, ids=lambda shape: "x".join(map(str, shape)))
+@pytest.mark.parametrize("target", TARGETS, ids=str)
+def test_kernels_match_the_plain_layers(target: Target, shape: Shape) -> None:
+    for case in list_cases(target.dtype, shape):
+        assert_matches(case, target)
+
+
+@pytest.mark.parametrize("size", ["width", "strides"])
+def test_neurons_match_the_plain_layers_at_the_size_of_a_preset(size: str) -> None:
+    """A whole layer would take too long. Its strides depend on the number of tokens, but not on that of neurons."""
+    config, train_config, _ = load_preset("1b")
+    shape = Shape(2, 16, config.d_model) if size == "width" else Shape(train_config.seq_len, 16, 20)
+    cases = [case for case in list_cases(torch.float32, shape) if case.name.endswith("neurons")]
+    assert cases
+    for case in cases:
+        assert_matches(avoid_ties(case), T4_FP32)
 
 
 @pytest.mark.parametrize("num_tokens", [6, 30])
+@pytest.mark.usefixtures("emulated_t4")
 def test_copy_head_matches_the_plain_one_where_documents_end(num_tokens: int) -> None:
     """Documents end before and among the steps, and the context is as short as the steps or longer than the window."""
     random = partial(draw, torch.Generator().manual_seed(0))
@@ -52,6 +86,7 @@ def test_copy_head_matches_the_plain_one_where_documents_end(num_tokens: int) ->
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.usefixtures("emulated_t4")
 def test_empty_sequence_leaves_the_potentials_unchanged() -> None:
     (case, _) = list_lif_cases(torch.float32, (0, 3, 5))
     events, v, _, grad_v0, *others = run_both_passes(case.fused, case.inputs)
@@ -59,6 +94,7 @@ def test_empty_sequence_leaves_the_potentials_unchanged() -> None:
     assert not any(grad.any() for grad in others)
 
 
+@pytest.mark.usefixtures("emulated_t4")
 def test_lif_accepts_any_memory_format_and_a_broadcast_gradient() -> None:
     (case, _) = list_lif_cases(torch.float32, (4, 3, 5))
     x, *others = case.inputs
@@ -67,51 +103,8 @@ def test_lif_accepts_any_memory_format_and_a_broadcast_gradient() -> None:
     torch.testing.assert_close(*gradients)
 
 
+@pytest.mark.usefixtures("emulated_t4")
 def test_a_current_that_overflowed_does_not_poison_the_potential() -> None:
     x = torch.tensor([torch.inf, 0.5]).view(2, 1, 1).half()
     events, v = fused_lif(x, torch.zeros(1, 1), torch.tensor([0.5]), torch.ones(1), 2.0, 1)
     assert events.flatten().tolist() == [1, 0] and float(v) == 0.5
-
-
-def test_a_kernel_rejects_mixed_devices() -> None:
-    with pytest.raises(RuntimeError, match="mixes the devices"):
-        launch("neurons.forward", (1,), x=torch.ones(1), beta=torch.ones(1, device="meta"))
-
-
-def find_aliased_loop_variables(function: ast.FunctionDef) -> set[str]:
-    """Return the variables that a loop assigns, and that start as another name for an existing value."""
-    loops = [node for node in ast.walk(function) if isinstance(node, ast.For | ast.While)]
-    in_loops = {node for loop in loops for node in ast.walk(loop)}
-    updated = {node.id for node in in_loops if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    aliases = set()
-    for node in ast.walk(function):
-        if not isinstance(node, ast.Assign) or node in in_loops:
-            continue
-        if isinstance(node.value, ast.Name) or len(node.targets) > 1:
-            aliases.update(target.id for target in node.targets if isinstance(target, ast.Name))
-    return aliases & updated
-
-
-@pytest.mark.parametrize("path", sorted(KERNELS.glob("*.py")), ids=lambda path: path.stem)
-def test_each_loop_variable_starts_with_a_value_of_its_own(path: Path) -> None:
-    """Triton compiles `b = a` in a loop to nothing if both start as one value. Its interpreter does not show that."""
-    for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.FunctionDef):
-            assert not find_aliased_loop_variables(node), node.name
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("capability", "dtypes"), [(75, "float32 float16"), (80, "float32 float16 bfloat16")])
-def test_kernels_compile_without_spills(tmp_path: Path, capability: int, dtypes: str) -> None:
-    command = [sys.executable, "-m", "tests.lm.layers.fused.compile_kernels", str(capability), *dtypes.split()]
-    environment = {**os.environ, "TRITON_CACHE_DIR": str(tmp_path)}
-    result = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment, check=False)
-    assert result.returncode == 0, result.stderr
-    binaries = json.loads(result.stdout)
-
-    assert len({binary["name"] for binary in binaries}) == NUM_KERNELS
-    for binary in binaries:
-        assert binary["spilled_bytes"] == 0, binary
-        assert binary["is_compared"], f"the start-up comparison misses a version of {binary['name']}"
-        if capability == 75 and binary["name"].startswith("neurons"):
-            assert binary["registers"] <= 72, "these kernels need most of a T4's threads to hide the memory's latency"
