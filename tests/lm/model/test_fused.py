@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 
 import numpy as np
@@ -11,8 +12,10 @@ import torch
 from torch import Tensor
 
 from spikemesh.lm.model import ModelState, SpikeMeter, SpikingLM, initialize
-from spikemesh.lm.train import DevicePlan
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import AdamW, DevicePlan
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from spikemesh.lm.train.tbptt import clip_and_step
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
 pytestmark = pytest.mark.long
@@ -61,6 +64,25 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
     actual = take_step(model, batch, replace(plan, fused=True))
     torch.testing.assert_close(actual, expected, rtol=1e-3, atol=1e-5)
     assert all(values.any() for key, values in expected.items() if key.endswith(("weight", "threshold")))
+
+
+def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: npt.NDArray[np.int64]) -> None:
+    """The model is narrow, but has the preset's vocabulary, sparsity, heads and copy window. It trains on 32 tokens."""
+    config, train_config, _ = load_preset("1b", {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256})
+    initial = initialize(config, tokens[:4], seed=3)
+    batch = Batch(torch.from_numpy(tokens[:8, :5]))
+
+    def compute_update(fused: bool) -> dict[str, Tensor]:
+        model = deepcopy(initial)
+        optimizer = AdamW(model, train_config)
+        _, grad_norm, _ = GradientAccumulator(DevicePlan(micro_batch=8, fused=fused)).backward(model, batch)
+        clip_and_step(model, optimizer, grad_norm, 0.01, train_config)
+        return {name: values.detach() - initial.get_parameter(name) for name, values in model.named_parameters()}
+
+    actual = compute_update(fused=True)
+    for name, expected in compute_update(fused=False).items():
+        assert (actual[name] - expected).norm() <= 0.01 * expected.norm(), name
+    assert actual["blocks.0.conv.weight"].all()
 
 
 def test_micro_batches_and_checkpointing_do_not_change_the_gradient(tokens: npt.NDArray[np.int64]) -> None:
