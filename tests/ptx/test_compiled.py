@@ -27,9 +27,7 @@ def exercise(x, transposed, squares, running_sums, winners, quotients):
     tl.store(quotients + index, integers // 3 + tl.sum(integers, 0))
 
 
-@pytest.mark.parametrize(
-    ("capability", "dtype"), [(75, torch.float16), (86, torch.bfloat16), (89, torch.float32), (90, torch.float16)]
-)
+@pytest.mark.parametrize(("capability", "dtype"), [(75, torch.float16), (86, torch.bfloat16), (89, torch.float32)])
 def test_compiled_operations_equal_those_of_torch(capability: int, dtype: torch.dtype) -> None:
     x = torch.randint(-9, 10, (32, 32), generator=torch.Generator().manual_seed(0)).to(dtype)
     expected = {

@@ -73,3 +73,22 @@ def test_result_within_a_thread(body: str, expected: int) -> None:
 )
 def test_result_across_a_warp(body: str, expected: list[int]) -> None:
     assert evaluate(body) == expected
+
+
+@pytest.mark.parametrize("store", ["", ".trans"])
+@pytest.mark.parametrize("load", ["", ".trans"])
+def test_matrices_are_stored_and_loaded_by_rows_or_by_columns(store: str, load: str) -> None:
+    """Each warp holds one 8 x 8 matrix, whose rows have 16 bytes."""
+    matrices = torch.arange(128, dtype=torch.int16).view(2, 8, 8)
+    body = f"""
+        and.b32 %b, %slot, 128;
+        and.b32 %c, %thread, 7;
+        mad.lo.u32 %b, %c, 16, %b;
+        ld.global.b32 %a, [%own];
+        stmatrix.sync.aligned.m8n8.x1{store}.shared.b16 [%b], {{%a}};
+        bar.warp.sync -1;
+        ldmatrix.sync.aligned.m8n8.x1{load}.shared.b16 {{%a}}, [%b];
+        st.global.b32 [%own], %a;
+    """
+    result = run_snippet(body, matrices.clone().view(torch.int32)).view(torch.int16)
+    assert torch.equal(result, matrices if store == load else matrices.mT)

@@ -15,7 +15,7 @@ from spikemesh.lm.model import ModelState, SpikeMeter, SpikingLM, initialize
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, DevicePlan
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
-from spikemesh.lm.train.tbptt import clip_and_step
+from spikemesh.lm.train.step import clip_and_step
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
 pytestmark = pytest.mark.long

@@ -7,6 +7,10 @@ Each register is a NumPy vector with one entry per thread, so an instruction run
 would let pass silently raises a `KernelError` here: an access that is out of bounds or misaligned, a read of shared
 memory that nobody has written, and a data race.
 
+It has limits. The race detector remembers only the latest instruction that read an address, and accepts a store that
+changes nothing, so it can miss a race. Approximate instructions such as `ex2.approx` have errors of a GPU's size, but
+not the same bits. And a GPU does not run PTX itself, but what NVIDIA's assembler makes of it.
+
 Read `compiler.py`, `parser.py` and `machine.py` in this order. To add an instruction, see `instructions/decoding.py`.
 """
 

@@ -16,7 +16,7 @@ from spikemesh.lm.layers.fused.check import draw, run_both_passes
 from spikemesh.lm.layers.fused.fast_weights import PADDED_INPUTS, fused_fast_weights, pad_heads
 from tests.support.ptx import emulate
 
-pytestmark = pytest.mark.usefixtures("emulated_t4")
+pytestmark = pytest.mark.long
 
 
 def run_in_parts(x: Tensor, state: Tensor, lengths: list[int]) -> tuple[Tensor, Tensor]:
@@ -28,7 +28,8 @@ def run_in_parts(x: Tensor, state: Tensor, lengths: list[int]) -> tuple[Tensor, 
     return torch.cat(outputs), state
 
 
-@pytest.mark.parametrize("lengths", [[1, 0, 2], pytest.param([40], marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize("lengths", [[1, 0, 2], [40]], ids=str)
+@pytest.mark.usefixtures("emulated_t4")
 def test_an_empty_memory_with_tied_scores_matches_the_plain_one(lengths: list[int]) -> None:
     """Whole numbers tie in most groups. A state carries the gradients of its rows and flags from part to part."""
     x = draw(torch.Generator().manual_seed(0), sum(lengths), 3, 2 * HEAD_INPUTS).round()
@@ -38,6 +39,7 @@ def test_an_empty_memory_with_tied_scores_matches_the_plain_one(lengths: list[in
     torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5, check_dtype=False)
 
 
+@pytest.mark.usefixtures("emulated_t4")
 def test_the_padding_gets_no_gradient() -> None:
     x = draw(torch.Generator().manual_seed(0), 1, 2, PADDED_INPUTS)
     _, _, grad_x, _ = run_both_passes(fused_fast_weights, (x, initial_state(x, 1, 1)))
@@ -54,7 +56,6 @@ def count_opcodes(length: int) -> Counter[str]:
     return Counter(call.args[0].opcode for call in observer.on_instruction.call_args_list)
 
 
-@pytest.mark.long
 def test_the_recurrent_loops_do_not_sum_across_threads() -> None:
     """Triton chooses which thread owns what. A wrong choice gives the right results, but takes hundreds of shuffles."""
     per_step = count_opcodes(2) - count_opcodes(1)

@@ -11,12 +11,13 @@ import torch
 
 from spikemesh.lm.layers.functional import list_lif_cases
 from spikemesh.lm.layers.fused.check import Case, run_both_passes
+from spikemesh.lm.layers.fused.kernels import neurons
 from spikemesh.lm.model.fused_check import DEFAULT_SHAPE, Shape, iter_cases
 from tests.support.ptx import Access, Instruction, emulate
 
 pytestmark = pytest.mark.long
 
-GROUP_SIZE = pytest.importorskip("spikemesh.lm.layers.fused.kernels.neurons").GROUP_SIZE.value
+GROUP_SIZE = neurons.GROUP_SIZE.value
 SECTOR_BYTES = 32
 
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from tests.support.ptx.errors import KernelError
+from tests.support.ptx.errors import KernelError, UnknownInstructionError
 from tests.support.ptx.instructions.decoding import Effect, Operands, decodes, elementwise, make_reader
 from tests.support.ptx.instructions.transfers import as_list, make_address_reader
 from tests.support.ptx.memory import WARP_SIZE, Array
+from tests.support.ptx.parser import Register
 from tests.support.ptx.threads import Threads
 
-ALL_LANES = (-1, 0xFFFF_FFFF)
+ALL_LANES = 0xFFFF_FFFF
 
 
 def _check_convergence(threads: Threads, group_size: int) -> None:
@@ -23,11 +24,13 @@ def _check_convergence(threads: Threads, group_size: int) -> None:
             raise KernelError(f"divergence: only some of {group_size} threads reach an instruction that needs them all")
 
 
-def _in_whole_warps(effect: Effect, members: object = -1) -> Effect:
+def _in_whole_warps(effect: Effect, members: Register | int = ALL_LANES) -> Effect:
     """Check that no lane is missing. The operand `members` is the mask of the lanes that take part."""
-    assert members in ALL_LANES, "the emulator does not implement operations on a part of a warp"
+    read_members = make_reader(members, "b32")
 
     def checked_effect(threads: Threads) -> None:
+        if (threads.select(read_members(threads)) != ALL_LANES).any():
+            raise UnknownInstructionError("the emulator does not implement operations on a part of a warp")
         _check_convergence(threads, WARP_SIZE)
         effect(threads)
 
