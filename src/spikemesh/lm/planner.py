@@ -288,17 +288,25 @@ def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
 
 
 def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:
-    """Return the user's measured speed, or else the estimate for a built-in preset whose steps do the same work."""
+    """Return the user's measured speed, or else the estimate for a T4."""
     if scenario.tokens_per_s is not None:
         return Input("training speed", scenario.tokens_per_s, "tokens/s", "measured", "as given")
+    tokens_per_s = find_t4_speed(preset)
+    if tokens_per_s is None:
+        return None
+    note = "for a T4, from counted operations at assumed rates; a real one may be slower"
+    return Input("training speed", tokens_per_s, "tokens/s", "estimated", note)
+
+
+def find_t4_speed(preset: Preset) -> float | None:
+    """Return the estimated tokens per second on a T4, if a built-in preset that has one does the same work per step."""
     # `python -m benchmarks gpu_step --commit` writes this file.
-    t4_speeds = json.loads(files("spikemesh.lm.presets").joinpath("t4_speeds.json").read_bytes())
+    t4_speeds: dict[str, float] = json.loads(files("spikemesh.lm.presets").joinpath("t4_speeds.json").read_bytes())
     for name, tokens_per_s in t4_speeds.items():
         known = load_preset(name)
         has_same_settings = all(getattr(known.train, key) == getattr(preset.train, key) for key in STEP_SETTINGS)
         if known.model == preset.model.replace(merges="") and has_same_settings:
-            note = "for a T4, from counted operations at assumed rates; a real one may be slower"
-            return Input("training speed", tokens_per_s, "tokens/s", "estimated", note)
+            return tokens_per_s
     return None
 
 

@@ -72,6 +72,8 @@ class TrainingSetup:
     """The processes of `torchrun` that share each batch with this one."""
     thread: Executor | None = None
     """The only thread that uses the device, once something has needed it. The training loop runs in it."""
+    make_trainer: Callable[..., Trainer] | None = None
+    """Replaces the constructor of `Trainer`, so that `spikemesh doctor` can time the loop."""
 
     def get_or_make_thread(self) -> Executor:
         return self.thread or make_low_priority_thread(self.config.nice)
@@ -257,7 +259,8 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
     if training.ranks is not None:
         send_setup(training.ranks, model_config, train_config, plan, config.micro_batch)
-    return Trainer(
+    make_trainer = training.make_trainer or Trainer
+    return make_trainer(
         model_config,
         train_config,
         OuterConfig.from_dict(genesis.outer),

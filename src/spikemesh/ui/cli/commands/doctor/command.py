@@ -27,6 +27,7 @@ from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
+from spikemesh.ui.cli.commands.doctor.bench_process import Options
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok
 from spikemesh.ui.cli.commands.doctor.folder import check_folder
 from spikemesh.ui.cli.options import (
@@ -77,7 +78,13 @@ def doctor(
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
-    preset: Annotated[str, _bench_option(help=PRESET_HELP, autocompletion=complete_preset)] = "25m",
+    preset: Annotated[
+        str | None,
+        _bench_option(
+            help=f"{PRESET_HELP} Default: `1b` if it fits an NVIDIA GPU, and otherwise `25m`.",
+            autocompletion=complete_preset,
+        ),
+    ] = None,
     device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = "auto",
     precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = "auto",
     micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
@@ -88,21 +95,22 @@ def doctor(
     This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
     would prevent joining, the exit code is the one that `spikemesh join` would fail with.
 
-    With --bench, it learns a tokenizer from Python's standard library, trains a new model on that text for a few
-    steps, and writes no files. A GPU trains without and with the fused kernels. Unless it runs on the CPU in fp32, it
-    also compares a small step with that setting, and fails if they disagree.
+    With --bench, it trains a new model on Python's standard library for a few minutes, and prints a report to paste
+    into an issue. It compares a GPU's steps with the CPU's, times them without and with the fused kernels, and times
+    the publishing of a round. It uses no network, and deletes its temporary folder afterward.
 
     \b
     Examples:
       spikemesh doctor
       spikemesh doctor TICKET
-      spikemesh doctor --bench --preset 1b --device cuda
+      spikemesh doctor --bench
     """
     if bench:
         refuse_options(context, ["run", "folder", "bind", "bucket", "relay"], "cannot be combined with --bench")
-        run_benchmark(
-            preset, device=device, precision=precision, micro_batch=micro_batch, num_steps=steps, as_json=as_json
+        bench_options = Options(
+            preset=preset, device=device, precision=precision, micro_batch=micro_batch, num_steps=steps
         )
+        run_benchmark(bench_options, as_json=as_json)
         return
     refuse_options(context, ["preset", "device", "precision", "micro_batch", "steps"], "applies only with --bench")
     if bind:

@@ -1,0 +1,237 @@
+"""The parts of `spikemesh doctor --bench`. This is the main module of the child processes, and it imports torch.
+
+A *plan* (`DevicePlan`) is one way to train: a device, a precision and a micro-batch size. The plain plan is what a
+worker falls back to if the fused kernels fail. Like that worker, it still uses Triton for the neurons if it can.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+import shutil
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import torch
+
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.benchmark import measure_round, measure_steps, read_preset
+from spikemesh.lm.create import create_run
+from spikemesh.lm.layers.fused.check import TRITON_VARIABLE
+from spikemesh.lm.model.fused_check import explain_unsupported, find_fused_problem
+from spikemesh.lm.planner import find_t4_speed
+from spikemesh.lm.presets import Preset, load_preset, with_budget
+from spikemesh.lm.size import estimate_footprint
+from spikemesh.lm.train.agreement import compare_with_cpu
+from spikemesh.lm.train.device import DTYPES, DevicePlan, plan_training, select_device
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
+from spikemesh.ui.cli.commands.doctor.bench_report import Row
+from spikemesh.utils.hardware import get_device_name
+from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.units import format_bytes
+
+GPU_PRESET = "1b"
+"""The default on an NVIDIA GPU, because the planner has an estimate for it."""
+SMALL_PRESET = "25m"
+"""The default on other devices, and if the machine is too small for `GPU_PRESET`."""
+
+NUM_BUDGET_ROUNDS = 4
+"""The run's budget. Training must not end during the measurement, and the node wants disk space for all of it."""
+
+
+def run_part(request: Request, channel: Channel) -> None:
+    """Run one part, and send its results and its errors as rows."""
+    with _report_error(request.title, channel):
+        if request.part == "setup":
+            _set_up(request, channel)
+        elif request.part == "round":
+            _report_round(request, channel)
+        else:
+            _report_steps(request, channel)
+
+
+@contextmanager
+def _report_error(label: str, channel: Channel) -> Iterator[None]:
+    """Report an error in the block, and continue after it."""
+    try:
+        yield
+    except SpikemeshError as error:
+        channel.send(Row(f"{label} failed", str(error), kind="error"))
+    except Exception as error:  # noqa: BLE001 - a GPU's libraries raise many unrelated types
+        frames = traceback.extract_tb(error.__traceback__)[-3:]
+        places = ", ".join(f"{Path(frame.filename).name}:{frame.lineno}" for frame in frames)
+        channel.send(Row(f"{label} failed", f"{type(error).__name__}: {error} ({places})", kind="error"))
+
+
+def _set_up(request: Request, channel: Channel) -> None:
+    """Choose the device and the preset, and create the run."""
+    options = request.options
+    name = options.preset or SMALL_PRESET
+    preset = load_preset(name)
+    device = select_device(options.device, preset.model, preset.train)
+    channel.send(Row("device", _describe_device(device), device))
+    if options.preset is None and device == "cuda" and _fits(load_preset(GPU_PRESET), request):
+        name = GPU_PRESET
+        preset = load_preset(name)
+    batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens per step"
+    channel.send(Row("preset", f"{Path(name).name}: {preset.model.layout.describe_size()}; {batch}"))
+
+    # Creating a large model takes minutes, so first find out whether it can be trained.
+    _choose_plan(preset, msgspec.structs.replace(options, device=device), allow_fused=False)
+    fit = create_run(
+        RunFolder(request.run_path),
+        data=None,
+        name="benchmark",
+        preset=name,
+        seed=0,
+        overrides=with_budget({}, NUM_BUDGET_ROUNDS * preset.train.round_tokens),
+        node_options={"keep-gb": 0, "restore-gb": 0},
+        progress=channel,
+    )
+    text = f"{fit.num_tokens:,} tokens, {fit.bytes_per_token:.2f} bytes per token of Python's standard library"
+    channel.send(Row("tokenizer", text, {"num_tokens": fit.num_tokens, "bytes_per_token": fit.bytes_per_token}))
+
+
+def _describe_device(device: str) -> str:
+    name = get_device_name(device)
+    if device != "cuda":  # A build without CUDA explains why an NVIDIA GPU was not found.
+        return f"{device} ({name}); torch was built {'with' if torch.version.cuda else 'without'} CUDA"
+    major, minor = torch.cuda.get_device_capability()
+    free_bytes, total_bytes = torch.cuda.mem_get_info()
+    memory = f"{format_bytes(free_bytes)} of {format_bytes(total_bytes)} free"
+    return f"cuda ({name}), compute capability {major}.{minor}, {memory}, CUDA {torch.version.cuda}"
+
+
+def _fits(preset: Preset, request: Request) -> bool:
+    """Return whether this machine has the memory and the disk space for all parts."""
+    try:
+        _choose_plan(preset, request.options, allow_fused=False)
+    except InsufficientMemory:
+        return False
+    needed_bytes = estimate_footprint(preset).estimate_folder_bytes(NUM_BUDGET_ROUNDS, keep_gb=0)
+    return needed_bytes <= shutil.disk_usage(request.folder).free
+
+
+def _choose_plan(preset: Preset, options: Options, *, allow_fused: bool) -> DevicePlan:
+    return plan_training(
+        preset.model,
+        preset.train,
+        device=options.device,
+        precision=options.precision,
+        micro_batch=options.micro_batch,
+        allow_fused=allow_fused,
+    )
+
+
+def _report_steps(request: Request, channel: Channel) -> None:
+    """Compare a step of the plain or the fused plan with a plain step on the CPU, and then time that plan."""
+    folder = RunFolder(request.run_path)
+    preset = read_preset(folder)
+    title = request.title
+    is_fused = request.part == "fused"
+    channel.begin("compiling and checking the kernels", 0)
+    plan = _choose_plan(preset, request.options, allow_fused=is_fused)
+    if is_fused and not plan.fused:
+        _explain_unfused(preset, plan, channel)
+        return
+    if is_fused:
+        channel.send(Row("fused kernels", f"each agrees with plain torch in {plan.precision}"))
+    elif plan.device != "cpu" and plan.precision != "fp32":  # This tells a faulty device from a faulty precision.
+        _compare_with_cpu(title, preset, replace(plan, precision="fp32"), channel)
+    if plan.device != "cpu" or plan.precision != "fp32":
+        _compare_with_cpu(title, preset, plan, channel)
+
+    speed = measure_steps(folder, plan, num_steps=request.options.num_steps, progress=channel)
+    text = f"{speed.tokens_per_s:,.0f} tokens/s, {speed.bytes_per_s:,.0f} bytes/s of text ({speed.plan})"
+    channel.send(Row(f"{title} speed", text, speed))
+    scope = "the whole process; its tensors were" if plan.device == "cpu" else "it was"
+    details = {
+        "planner's estimate": _compare_with_estimate(preset, speed.tokens_per_s),
+        "peak memory": f"{format_bytes(speed.peak_bytes)} ({scope} estimated at {format_bytes(speed.estimated_bytes)})",
+        "training loss": f"{speed.first_loss_bpb:.3f} -> {speed.last_loss_bpb:.3f} bits per byte",
+    }
+    _send_details(details, channel)
+
+
+def _explain_unfused(preset: Preset, plan: DevicePlan, channel: Channel) -> None:
+    """Report why the fused kernels are not used. That is an error if they should have worked."""
+    device = torch.device(plan.device)
+    reason = explain_unsupported(preset.model, device)
+    if reason is None:
+        problem = find_fused_problem(preset.model, device, DTYPES[plan.precision])
+        raise SpikemeshError(f"{problem}. Training works without the fused kernels, but is much slower.")
+    channel.send(Row("fused kernels", f"not used, because {reason}"))
+
+
+def _compare_with_cpu(title: str, preset: Preset, plan: DevicePlan, channel: Channel) -> None:
+    label = f"{title} {plan.precision}"
+    with _report_error(label, channel):
+        agreement = compare_with_cpu(preset.model, preset.train, plan)
+        difference = f"loss {agreement.loss_difference_bpb:+.4f} bits per byte from a plain step on the CPU"
+        error = f"tensors within {agreement.error:.1%} (worst: {agreement.worst_tensor})"
+        channel.send(Row(label, f"{difference}, {error}", agreement))
+        agreement.require_close(get_device_name(plan.device))
+
+
+def _compare_with_estimate(preset: Preset, tokens_per_s: float) -> str:
+    estimate = find_t4_speed(preset)
+    if estimate is None:
+        return "none for this preset"
+    return f"{estimate:,.0f} tokens/s for a T4 with the fused kernels; this is {tokens_per_s / estimate:.0%} of that"
+
+
+def _report_round(request: Request, channel: Channel) -> None:
+    folder = RunFolder(request.run_path)
+    options = request.options
+    node_options = {"device": options.device, "precision": options.precision, "micro-batch": options.micro_batch}
+    speed = measure_round(folder, node_options, num_steps=options.num_steps, progress=channel)
+    text = f"{speed.tokens_per_s:,.0f} tokens/s with publishing and without peers ({speed.plan})"
+    channel.send(Row(f"{request.title} speed", text, speed))
+    round_steps = read_preset(folder).train.inner_steps
+    details = {
+        "duration": f"{speed.round_s:.1f} s for {round_steps} steps, extrapolated from those around the round's end",
+        "waiting for the host": f"{speed.waiting_s / speed.round_s:.1%} of the time ({speed.waiting_s:.2f} s)",
+        "held-out losses": f"{speed.evaluation_s / speed.round_s:.1%} of the time ({speed.evaluation_s:.2f} s)",
+        "publishing": f"{speed.publishing_s:.2f} s, including the held-out losses",
+    }
+    _send_details(details, channel)
+
+
+def _send_details(details: dict[str, str], channel: Channel) -> None:
+    for label, text in details.items():
+        channel.send(Row(label, text, kind="detail"))
+
+
+class _WarningHandler(logging.Handler):
+    """Puts logged warnings in the report. One may say that a slower fallback has been measured."""
+
+    def __init__(self, channel: Channel) -> None:
+        super().__init__(logging.WARNING)
+        self._channel = channel
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._channel.send(Row("warning", record.getMessage(), kind="warning"))
+
+
+def main() -> None:
+    faulthandler.enable(all_threads=False)
+    keep_freed_memory()  # `join` does this too, and it changes the speed of a CPU.
+    channel = Channel(os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # What libraries print must not end up within a message.
+    logging.getLogger("spikemesh").addHandler(_WarningHandler(channel))
+    request = msgspec.json.decode(sys.argv[1], type=Request)
+    if not request.allows_triton:
+        os.environ[TRITON_VARIABLE] = "0"
+    run_part(request, channel)
+    os._exit(0)  # After a fault on the GPU, an orderly shutdown may hang or crash.
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""The report of `spikemesh doctor --bench`. It is meant to be published, so it does not say whose machine this is."""
+
+from __future__ import annotations
+
+import getpass
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from spikemesh.ui.cli.render.text import escape_name
+
+_FOLDERS = re.compile(r"""(?<![\w/])[~.]*/[^\s'"(),]*/""")
+"""Matches an absolute path up to its last slash."""
+
+
+class Row(msgspec.Struct, frozen=True, tag=True):
+    """One line of the report.
+
+    Attributes:
+        value: What stands for the text in JSON. None is the text itself.
+        kind: A "detail" spells out a part of the previous row's value, so JSON omits it. An "error" makes the command
+            fail.
+    """
+
+    label: str
+    text: str
+    value: Any = None
+    kind: Literal["result", "detail", "warning", "error"] = "result"
+
+
+class Report:
+    """Collects rows, and formats them for an issue or as JSON."""
+
+    def __init__(self) -> None:
+        self._rows: list[Row] = []
+
+    def add(self, row: Row) -> None:
+        text = escape_name(anonymize(" ".join(row.text.split())))
+        row = msgspec.structs.replace(row, text=text)
+        if row.kind != "warning" or row not in self._rows:  # Each process may log the same warning.
+            self._rows.append(row)
+
+    @property
+    def num_errors(self) -> int:
+        return sum(row.kind == "error" for row in self._rows)
+
+    def get_value(self, label: str) -> Any:
+        return next(row.value for row in self._rows if row.label == label)
+
+    def to_markdown(self) -> str:
+        """Return the rows as a code block, which is as legible in a terminal as in an issue."""
+        labels = [f"  {row.label}" if row.kind == "detail" else row.label for row in self._rows]
+        width = max(map(len, labels), default=0)
+        lines = [f"{label:<{width}}  {row.text}" for label, row in zip(labels, self._rows, strict=True)]
+        return "\n".join(["```text", *lines, "```"])
+
+    def to_json(self) -> dict[str, object]:
+        values: dict[str, object] = {"ok": not self.num_errors}
+        for row in self._rows:
+            if row.kind in ("result", "error"):
+                values[row.label.replace(" ", "_").lower()] = row.text if row.value is None else row.value
+        values["warnings"] = [row.text for row in self._rows if row.kind == "warning"]
+        return values
+
+
+def anonymize(text: str) -> str:
+    """Remove the folders from paths, and replace the names of the user and the host. Error messages have all three."""
+    with suppress(RuntimeError):  # A container may have no home folder.
+        if Path.home().name:  # It is replaced first, because it may contain spaces.
+            text = text.replace(str(Path.home()), "~")
+    text = _FOLDERS.sub(".../", text)
+
+    host = socket.gethostname()
+    placeholders = {host: "HOST", host.partition(".")[0]: "HOST"}
+    with suppress(KeyError, OSError):  # A container's user may have no name.
+        placeholders[getpass.getuser()] = "USER"
+    for name in sorted(filter(None, placeholders), key=len, reverse=True):  # The host's name may contain the user's.
+        whole_word = rf"(?<![^\W_]){re.escape(name)}(?![^\W_])"  # Unlike `\b`, this also matches in "cache_ada".
+        text = re.sub(whole_word, placeholders[name], text)
+    return text
