@@ -18,6 +18,7 @@ from nbclient.exceptions import CellExecutionError, DeadKernelError
 from nbformat import NotebookNode
 
 import spikemesh
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from tests.hang import HANG_S, wait_until
 from tests.support.budget import TINY_ROUND, TINY_STEP
 
@@ -77,11 +78,16 @@ def test_training_notebook_learns_and_shows_its_figures(tmp_path: Path) -> None:
     assert [base64.b64decode(image)[:4] for image in images] == [b"\x89PNG"] * 2
 
 
-def test_gpu_notebook_prints_its_report(tmp_path: Path) -> None:
-    printed = get_printed(make_client("gpu.ipynb", tmp_path, PRESET="tiny", DEVICE="cpu", STEPS=1).execute())
-    for row in ("versions .*torch 2", "fused kernels +not used", "plain speed .* bytes/s"):
-        assert re.search(f"^{row}", printed, re.MULTILINE), printed
-    assert printed.endswith("exit code 0\n")
+def test_gpu_notebook_prints_its_report_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The parts run in real processes, with the default options apart from the size of the model."""
+    folders = {name: tmp_path / name for name in ("TMPDIR", ADMIN_KEYS_VARIABLE)}
+    for name, folder in folders.items():
+        folder.mkdir()
+        monkeypatch.setenv(name, str(folder))
+    printed = get_printed(make_client("gpu.ipynb", tmp_path, OPTIONS="--preset tiny").execute())
+    _, report, rest = printed.split("```")
+    assert report.count("tokens/s") >= 2 and rest == "\nexit code 0\n", printed
+    assert not [path for folder in folders.values() for path in folder.rglob("*.key")]
 
 
 def run_and_signal(client: NotebookClient, number: signal.Signals, when: Callable[[], bool]) -> None:

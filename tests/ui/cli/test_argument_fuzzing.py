@@ -252,7 +252,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.ui.cli.commands.doctor.network.check_network", nothing)
     patch.setattr("spikemesh.ui.cli.commands.dashboard._wait_for_stop_signal", lambda: None)
     patch.setattr("spikemesh.ui.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))
-    patch.setattr("spikemesh.lm.train.benchmark.measure_device", refuse)
+    patch.setattr("spikemesh.ui.cli.commands.doctor.bench.run_in_process", refuse)
     patch.setattr("spikemesh.ui.demo.runner.create_run", refuse)
     patch.setattr(spikemesh.lm.inference, "sample", sample_one_byte)
     patch.setattr(spikemesh.lm.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))

@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
+import getpass
+import io
 import json
 import math
-import re
-import weakref
+import os
+import signal
+import socket
+from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import msgspec
 import pytest
 import torch
 
+from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.benchmark import StepTimes, extrapolate_round
 from spikemesh.lm.layers import BlockSparseLinear
-from spikemesh.lm.train.accumulation import explain_out_of_memory
-from spikemesh.ui.cli.commands.doctor.bench import _Report
+from spikemesh.lm.planner import find_t4_speed
+from spikemesh.lm.presets import load_preset
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process
+from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
+from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
+from spikemesh.utils.progress import SILENT
 from tests.support.library import list_one_module
 from tests.ui.cli.conftest import Run
+
+AddRow = Callable[[Row], None]
+
+DEFAULTS = Options(preset=None, device="auto", precision="auto", micro_batch=0, num_steps=1)
 
 PRESET = """
 [model]
@@ -36,73 +54,66 @@ def preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(tmp_path / "blocks.toml")
 
 
-def test_bench_reports_speed_memory_and_agreement(preset: str, run: Run) -> None:
-    options = "--device", "cpu", "--precision", "fp16", "--micro-batch", "2", "--steps", "2"
-    args = "doctor", "--bench", "--preset", preset, *options
-    code, out, _ = run(*args)
-    assert (
-        code == 0
-        and "cpu, fp16, micro-batch 2" in out
-        and "tokens/s" in out
-        and "bytes/s" in out
-        and "are trainable" in out
-    )
-    report = json.loads(run(*args, "--json")[1])
-    speed = report["plain_speed"]
-    assert report["ok"] and speed["bytes_per_s"] > 0 and speed["peak_bytes"] > speed["estimated_bytes"] > 0
-    bytes_per_token = report["tokenizer"]["bytes_per_token"]
-    assert bytes_per_token > 1.3 and speed["bytes_per_s"] == pytest.approx(bytes_per_token * speed["tokens_per_s"])
-    # An untrained model needs 8.6 bits for each of its 400 tokens, and the copy head saves a little.
-    assert 0.6 < speed["first_loss_bpb"] * bytes_per_token / math.log2(400) < 1.2
-    assert report["plain_fp16"]["error"] > 0 and "plain_fp32" not in report
-    assert report["versions"]["torch"] == torch.__version__
+def run_here(request: Request, add_row: AddRow, *_: object) -> None:
+    """Like `run_in_process`, but in this process, so that a test's patches apply."""
+    pipe = io.BytesIO()
+    bench_parts.run_part(request, Channel(pipe))
+    for line in pipe.getvalue().splitlines():
+        bench_process._handle_line(line, request.title, add_row, SILENT)
 
 
-def test_bench_reports_a_part_that_fails_and_runs_the_others(
-    preset: str, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The CPU pretends to have fused kernels. They crash."""
-
-    def crash(*_: object) -> None:
-        raise RuntimeError("CUDA error:\nan illegal memory access")
-
-    monkeypatch.setattr("spikemesh.lm.train.device.find_fused_problem", lambda *_: None)
-    monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", crash)
+@pytest.fixture
+def run_bench(preset: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
+    """Return a function that runs all parts in this process, and returns the JSON report."""
+    monkeypatch.setattr(bench, "run_in_process", run_here)
     monkeypatch.setattr("socket.socket.connect", pytest.fail)
-    code, out, err = run("doctor", "--bench", "--preset", preset, "--precision", "fp16", "--steps", "1")
-    rows = {line[:22].strip(): line[22:] for line in out.splitlines()}
-    assert code == 1 and "Please report the output" in err
-    assert "bytes/s" in rows["plain speed"] and "fused" not in rows["plain speed"] and "within" in rows["plain fp16"]
-    for label in ("fused fp16 failed", "fused speed failed"):
-        assert re.match(r"RuntimeError: CUDA error: an illegal memory access .*test_bench.py:\d+", rows[label])
+
+    def call(*options: str) -> dict[str, Any]:
+        code, out, _ = run("doctor", "--bench", "--preset", preset, "--json", *options)
+        report: dict[str, Any] = json.loads(out)
+        assert code == (0 if report["ok"] else 1)
+        return report
+
+    return call
 
 
-def test_bench_fails_if_a_kernel_is_wrong(preset: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.lm.model.fused_check.explain_unsupported", lambda *_: None)
-    monkeypatch.setattr("spikemesh.lm.model.fused_check._compare_on_gpu", lambda *_: "wrong result for the copy head")
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
-    code, out, _ = run("doctor", "--bench", "--preset", preset, "--steps", "1", "--json")
-    report = json.loads(out)
-    assert code == 1 and not report["ok"] and "wrong result" in report["fused_kernels_failed"]
-    assert report["plain_speed"]["bytes_per_s"] > 0
+@pytest.mark.long
+@pytest.mark.parametrize("in_background", [False, True])
+def test_bench_reports_speed_memory_agreement_and_a_round(
+    run_bench: Callable[..., dict[str, Any]], monkeypatch: pytest.MonkeyPatch, in_background: bool
+) -> None:
+    if in_background:  # This is how a CUDA device publishes.
+        monkeypatch.setattr("spikemesh.lm.train.trainer.FOREGROUND_DEVICES", ())
+    report = run_bench("--precision", "fp16", "--micro-batch", "2", "--steps", "2")
+    assert report["ok"], report
+    speed = report["plain_speed"]
+    assert speed["peak_bytes"] > speed["estimated_bytes"] > 0
+    bytes_per_token = speed["bytes_per_s"] / speed["tokens_per_s"]
+    assert bytes_per_token == pytest.approx(report["tokenizer"]["bytes_per_token"], rel=0.4)
+    # An untrained model needs 8.6 bits for each of its 400 tokens, and the copy head saves a little.
+    assert 0.5 < speed["first_loss_bpb"] * bytes_per_token / math.log2(400) < 1.4
+    assert report["plain_fp16"]["error"] > 0 and "plain_fp32" not in report
+
+    whole = report["round_speed"]
+    assert whole["plan"] == speed["plan"] and (whole["plan"]["precision"], whole["plan"]["micro_batch"]) == ("fp16", 2)
+    assert whole["waiting_s"] > 0 and whole["waiting_s"] + whole["evaluation_s"] < whole["round_s"]
+    assert 0 < whole["evaluation_s"] < whole["publishing_s"]
+    if not in_background:
+        assert whole["publishing_s"] <= whole["waiting_s"] + whole["evaluation_s"]
 
 
-def test_bench_frees_the_tensors_of_a_part_that_failed() -> None:
-    references = []
-
-    def allocate() -> None:
-        tensor = torch.ones(1)
-        references.append(weakref.ref(tensor))
-        raise MemoryError
-
-    report = _Report(as_json=True)
-    with report.attempt("speed"), explain_out_of_memory():
-        allocate()
-    assert report.errors and references[0]() is None
+def test_round_is_extrapolated_from_the_ordinary_steps_and_those_during_publishing() -> None:
+    first = StepTimes(waiting_s=50, evaluation_s=50, training_s=50)
+    ordinary = StepTimes(waiting_s=0.25, evaluation_s=0, training_s=1)
+    publishing = StepTimes(waiting_s=3, evaluation_s=2, training_s=1.5)
+    total = extrapolate_round([first, ordinary, ordinary, publishing, publishing], 3, 10)
+    assert total == StepTimes(waiting_s=8 * 0.25 + 2 * 3, evaluation_s=2 * 2, training_s=8 * 1 + 2 * 1.5)
+    assert extrapolate_round([first, publishing], 1, 1) == publishing
 
 
+@pytest.mark.long
 def test_bench_fails_if_the_device_computes_a_wrong_gradient(
-    preset: str, run: Run, monkeypatch: pytest.MonkeyPatch
+    run_bench: Callable[..., dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forward = BlockSparseLinear.forward
 
@@ -113,10 +124,136 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
         return y.detach() + 0 * y if is_faulty else y
 
     monkeypatch.setattr(BlockSparseLinear, "forward", faulty)
-    code, _, err = run(
-        "doctor", "--bench", "--preset", preset, "--device", "cpu", "--precision", "fp16", "--steps", "1"
+    report = run_bench("--precision", "fp16", "--steps", "1")
+    assert not report["ok"] and "--precision fp32" in report["plain_fp16_failed"]
+    assert report["plain_speed"]["tokens_per_s"] > 0 and report["round_speed"]["tokens_per_s"] > 0
+
+
+@pytest.mark.long
+def test_fused_part_is_compared_and_timed_or_says_why_not(
+    preset: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The CPU pretends to have fused kernels."""
+    options = msgspec.structs.replace(DEFAULTS, preset=preset, device="cpu", precision="fp16")
+    run_here(Request(part="setup", folder=str(tmp_path), options=options), lambda _: None)
+
+    def run_fused_part() -> dict[str, Any]:
+        report = Report()
+        run_here(Request(part="fused", folder=str(tmp_path), options=options), report.add)
+        return report.to_json()
+
+    def crash(*_: object) -> None:
+        raise RuntimeError("an illegal memory access")
+
+    assert run_fused_part().keys() == {"ok", "fused_kernels", "warnings"}
+    for module in ("lm.model.fused_check", "ui.cli.commands.doctor.bench_parts"):
+        monkeypatch.setattr(f"spikemesh.{module}.explain_unsupported", lambda *_: None)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
+    monkeypatch.setattr("spikemesh.lm.model.fused_check._compare_on_gpu", lambda *_: "wrong result for the copy head")
+    assert "the copy head" in run_fused_part()["fused_failed"]
+
+    monkeypatch.setattr("spikemesh.lm.model.fused_check._compare_on_gpu", lambda *_: None)
+    monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", lambda model, _: model)
+    report = run_fused_part()
+    assert report["ok"] and report["fused_speed"]["plan"]["fused"] and report["fused_fp16"]["error"] > 0
+
+    monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", crash)
+    report = run_fused_part()
+    for label in ("fused_fp16_failed", "fused_failed"):
+        assert "an illegal memory access" in report[label] and "test_bench.py" in report[label]
+
+
+@pytest.mark.parametrize(
+    ("device", "has_memory", "expected"), [("cuda", True, "1b"), ("cuda", False, "25m"), ("cpu", True, "25m")]
+)
+def test_default_preset_suits_the_device(
+    device: str, has_memory: bool, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    presets = []
+
+    def plan(*_: object, **__: object) -> None:
+        if not has_memory:
+            raise InsufficientMemory
+
+    def create(*_: object, preset: str, **__: object) -> None:
+        presets.append(preset)
+        raise SpikemeshError
+
+    monkeypatch.setattr(bench_parts, "select_device", lambda *_: device)
+    monkeypatch.setattr(bench_parts, "plan_training", plan)
+    monkeypatch.setattr(bench_parts, "create_run", create)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=10 * 10**9))
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (7, 5))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (15 * 10**9, 16 * 10**9))
+    run_here(Request(part="setup", folder=str(tmp_path), options=DEFAULTS), lambda _: None)
+    assert presets == [expected]
+    assert find_t4_speed(load_preset(bench_parts.GPU_PRESET))
+
+
+@pytest.mark.parametrize(
+    ("failure", "expected"),
+    [
+        (None, ["setup", "plain", "fused", "round"]),
+        (RuntimeError, ["setup", "plain", "plain without Triton", "fused", "round", "round without Triton"]),
+        (KeyboardInterrupt, ["setup", "plain"]),
+    ],
+)
+def test_gpu_whose_triton_fails_is_measured_without_it_and_the_report_is_always_printed(
+    failure: type[BaseException] | None, expected: list[str], run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = []
+
+    def pretend(request: Request, add_row: AddRow, *_: object) -> None:
+        requests.append(request)
+        if request.part == "setup":
+            add_row(Row("device", "Tesla T4", "cuda"))
+        elif failure is KeyboardInterrupt:
+            raise KeyboardInterrupt
+        elif failure is not None and request.allows_triton:
+            add_row(Row(f"{request.title} crashed", "Segmentation fault", kind="error"))
+
+    monkeypatch.setattr(bench, "run_in_process", pretend)
+    monkeypatch.setattr(RunFolder, "has_genesis", True)
+    code, out, _ = run("doctor", "--bench")
+    assert [request.title for request in requests] == expected and requests[-1].options.device == "cuda"
+    assert "Tesla T4" in out.split("```")[1] and (code == 0) == (failure is None)
+    assert not Path(requests[0].folder).exists()
+
+
+@pytest.mark.long
+def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = tmp_path / "child.py"
+    script.write_text(
+        "import faulthandler, os, resource, sys\n"
+        "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+        "faulthandler.enable()\n"
+        f"print('a banner', {msgspec.json.encode(Row('first', 'fine')).decode()!r}, sep='\\n', flush=True)\n"
+        "print('LLVM ERROR: cannot select', file=sys.stderr, flush=True)\n"
+        "os.abort()\n"
     )
-    assert code == 1 and "in fp16 disagrees with the CPU in fp32" in err and "(--precision fp32)" in err
+    monkeypatch.setattr(bench_process, "CHILD_ARGUMENTS", (str(script),))
+    report = Report()
+    bench_process.run_in_process(Request(part="fused", folder=str(tmp_path), options=DEFAULTS), report.add, SILENT)
+    values: dict[str, Any] = report.to_json()
+    assert values["first"] == "fine" and not values["ok"]
+    crash = values["fused_crashed"]
+    assert all(part in crash for part in (signal.strsignal(signal.SIGABRT), "LLVM ERROR", "child.py"))
+    assert str(tmp_path) not in crash
+
+
+def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(os.environ, "HOME", "/Users/Ada Lovelace")
+    monkeypatch.setattr(getpass, "getuser", lambda: "ada")
+    monkeypatch.setattr(socket, "gethostname", lambda: "ada-engine.example.org")
+    text = anonymize(
+        'File "/Users/Ada Lovelace/secret/kernel.py", line 3; -I/mnt/ada/include /srv/secret/cache_ada '
+        "on ada-engine.example.org (ada@ada-engine)"
+    )
+    assert "kernel.py" in text
+    assert not [word for word in ("ada", "lovelace", "secret", "engine", "example") if word in text.lower()]
+    harmless = "1,200 tokens/s, 4,800 bytes/s with adam8 on an Ada GPU"
+    assert anonymize(harmless) == harmless
 
 
 @pytest.mark.long

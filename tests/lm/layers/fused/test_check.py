@@ -139,7 +139,8 @@ def test_a_kernel_that_breaks_the_gpu_says_how_to_train_without_it() -> None:
 def test_kernels_need_cuda_triton_and_a_short_convolution(monkeypatch: pytest.MonkeyPatch) -> None:
     assert find_fused_problem(FULL_CONFIG, torch.device("mps"), torch.float16) == "mps is not a CUDA device"
     assert "conv_size" in str(find_fused_problem(FULL_CONFIG.replace(conv_size=5), GPU, torch.float16))
-    with check.without_triton():
+    with monkeypatch.context() as patch:
+        patch.setenv(check.TRITON_VARIABLE, "0")
         assert find_fused_problem(FULL_CONFIG, GPU, torch.float16) == "SPIKEMESH_TRITON is 0"
         currents: Any = SimpleNamespace(is_cuda=True, device=GPU, dtype=torch.float16)
         assert not functional._has_gpu_kernel(currents, torch.ones(1))

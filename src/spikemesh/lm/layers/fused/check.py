@@ -8,9 +8,8 @@ time. Whatever goes wrong, the caller gets a reason and can use the plain layers
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import NamedTuple
 
@@ -30,17 +29,6 @@ def explain_missing_triton() -> str | None:
     if os.environ.get(TRITON_VARIABLE) == "0":
         return f"{TRITON_VARIABLE} is 0"
     return None if find_spec("triton") else "Triton is not installed"
-
-
-@contextmanager
-def without_triton() -> Iterator[None]:
-    """Use no Triton kernel within this context, in any thread."""
-    previous = os.environ.get(TRITON_VARIABLE, "1")
-    os.environ[TRITON_VARIABLE] = "0"
-    try:
-        yield
-    finally:
-        os.environ[TRITON_VARIABLE] = previous
 
 
 class Case(NamedTuple):

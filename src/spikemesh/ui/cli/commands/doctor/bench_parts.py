@@ -83,8 +83,6 @@ def _set_up(request: Request, channel: Channel) -> None:
     batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens per step"
     channel.send(Row("preset", f"{Path(name).name}: {preset.model.layout.describe_size()}; {batch}"))
 
-    # Creating a large model takes minutes, so first find out whether it can be trained.
-    _choose_plan(preset, msgspec.structs.replace(options, device=device), allow_fused=False)
     fit = create_run(
         RunFolder(request.run_path),
         data=None,
@@ -92,7 +90,7 @@ def _set_up(request: Request, channel: Channel) -> None:
         preset=name,
         seed=0,
         overrides=with_budget({}, NUM_BUDGET_ROUNDS * preset.train.round_tokens),
-        node_options={"keep-gb": 0, "restore-gb": 0},
+        node_options={"restore-gb": 0},
         progress=channel,
     )
     text = f"{fit.num_tokens:,} tokens, {fit.bytes_per_token:.2f} bytes per token of Python's standard library"
@@ -115,7 +113,7 @@ def _fits(preset: Preset, request: Request) -> bool:
         _choose_plan(preset, request.options, allow_fused=False)
     except InsufficientMemory:
         return False
-    needed_bytes = estimate_footprint(preset).estimate_folder_bytes(NUM_BUDGET_ROUNDS, keep_gb=0)
+    needed_bytes = estimate_footprint(preset).estimate_folder_bytes(NUM_BUDGET_ROUNDS)
     return needed_bytes <= shutil.disk_usage(request.folder).free
 
 
