@@ -29,7 +29,8 @@ from spikemesh.lm.layers.fused.launch import count_blocks, launch
 
 MAX_TAPS = 4
 """The longest convolution that the kernel keeps in registers."""
-BLOCK_SIZE = 128
+NUM_WARPS = 8
+BLOCK_SIZE = 32 * NUM_WARPS
 """Lanes per program. That is one per thread, which leaves the registers for the tokens that it loads in advance."""
 
 
@@ -243,6 +244,7 @@ def _launch_lanes(name: str, excess: Tensor, **arguments: Any) -> None:
         batch_size=batch_size,
         num_lanes=num_lanes,
         block_size=BLOCK_SIZE,
+        num_warps=NUM_WARPS,
     )
 
 
