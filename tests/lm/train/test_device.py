@@ -122,7 +122,7 @@ def test_running_out_of_memory_leads_to_the_plans_of_smaller_gpus(has_triton: bo
         while larger not in (smaller, None):
             larger = larger.shrink()
         assert larger == smaller
-    plan = DevicePlan(device="cuda", micro_batch=16, fused=has_triton)
+    plan = DevicePlan(device="cuda", micro_batch=8, fused=has_triton)
     assert plan.shrink() == replace(plan, checkpointing=True)
 
 

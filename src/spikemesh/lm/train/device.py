@@ -37,11 +37,11 @@ DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 SMALL_MODEL_PARAMETERS = 1 << 21
 """Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
-MIN_FUSED_MICRO_BATCH = 16
+MIN_FUSED_MICRO_BATCH = 8
 """The smallest micro-batch at which the fused kernels read memory efficiently.
 
-They store activations as [neurons, tokens, sequences], so the values of one neuron at one token are adjacent. A GPU
-reads 32 bytes at once, which are the 16-bit values of 16 sequences.
+They store activations as [neurons, tokens, sequences], and read eight tokens of a neuron at once. With 8 sequences of
+16-bit values, that is a cache line of 128 bytes.
 """
 SHARED_SCREENING_FRACTION = 1 / 3
 """A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""

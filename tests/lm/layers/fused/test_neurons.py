@@ -38,7 +38,7 @@ def test_a_sequence_may_end_anywhere_in_a_group() -> None:
 def test_the_start_up_comparisons_have_a_full_and_a_partial_group() -> None:
     lif_lengths = [len(case.inputs[0]) for case in list_lif_cases(torch.float32)]
     for length in (DEFAULT_SHAPE.length, *lif_lengths):
-        assert length > GROUP_SIZE and length % GROUP_SIZE
+        assert length > GROUP_SIZE and length % 2, "no even group size may divide it"
 
 
 class LoadBursts:
@@ -60,10 +60,10 @@ class LoadBursts:
 
 
 def test_a_small_batch_loads_whole_sectors_at_once() -> None:
-    """One token of a batch of 2 is an eighth of a sector. The norm's kernels, which also run, load whole tiles."""
+    """One token of a batch of 4 is a quarter of a sector. The norm's kernels, which also run, load whole tiles."""
     observer = LoadBursts()
     with emulate(75, observer):
-        for case in list_neuron_cases(torch.float16, Shape(2 * GROUP_SIZE, 2, 5)):
+        for case in list_neuron_cases(torch.float16, Shape(2 * GROUP_SIZE, 4, 5)):
             run_both_passes(case.fused, case.inputs)
     for argument in ("x", "gate", "excess", "grad_events"):
         loads = [burst[argument] for burst in observer.bursts if argument in burst]

@@ -40,10 +40,10 @@ def _locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
 
 
 @triton.jit
-def _load_group(pointer, stride, num_left):
-    """Return a tuple with the values of the next `GROUP_SIZE` tokens, of which only the first `num_left` exist."""
+def _load_group(pointer, stride, num_left, group_size: tl.constexpr):
+    """Return a tuple with the values of the next `group_size` tokens, of which only the first `num_left` exist."""
     values = ()
-    for step in tl.static_range(GROUP_SIZE):
+    for step in tl.static_range(group_size):
         values += (tl.load(pointer, mask=step < num_left),)
         pointer += stride
     return values
@@ -115,10 +115,10 @@ def forward(
 
     for num_done in range(0, num_steps, GROUP_SIZE):
         num_left = num_steps - num_done
-        group_x = _load_group(x + offsets, step_stride, num_left)
-        group_scale = _load_group(scale + num_done * batch_size + row, batch_size, num_left)
+        group_x = _load_group(x + offsets, step_stride, num_left, GROUP_SIZE)
+        group_scale = _load_group(scale + num_done * batch_size + row, batch_size, num_left, GROUP_SIZE)
         if gate is not None:
-            group_gate = _load_group(gate + offsets, step_stride, num_left)
+            group_gate = _load_group(gate + offsets, step_stride, num_left, GROUP_SIZE)
         for step in tl.static_range(GROUP_SIZE):
             if step < num_left:
                 current = group_x[step].to(tl.float32)
@@ -205,17 +205,19 @@ def backward(
     last = row + (num_steps - 1) * tl.cast(step_stride, tl.int64)
     offsets = neuron * neuron_stride + last
     shuffled_offsets = tl.load(destination + neuron) * neuron_stride + last
+    # The convolution doubles the loads per token. A whole group of them would take too many registers.
+    group_size: tl.constexpr = GROUP_SIZE if taps is None else GROUP_SIZE // 2
 
-    for num_done in range(0, num_steps, GROUP_SIZE):
+    for num_done in range(0, num_steps, group_size):
         num_left = num_steps - num_done
-        group_excess = _load_group(excess + offsets, -step_stride, num_left)
-        group_grad = _load_group(grad_events + shuffled_offsets, -step_stride, num_left)
-        shuffled_offsets -= GROUP_SIZE * tl.cast(step_stride, tl.int64)
+        group_excess = _load_group(excess + offsets, -step_stride, num_left, group_size)
+        group_grad = _load_group(grad_events + shuffled_offsets, -step_stride, num_left, group_size)
+        shuffled_offsets -= group_size * tl.cast(step_stride, tl.int64)
         if taps is not None:
-            group_x = _load_group(x + offsets, -step_stride, num_left)
-            group_scale = _load_group(scales, -batch_size, num_left)
-            scales -= GROUP_SIZE * batch_size
-        for step in tl.static_range(GROUP_SIZE):
+            group_x = _load_group(x + offsets, -step_stride, num_left, group_size)
+            group_scale = _load_group(scales, -batch_size, num_left, group_size)
+            scales -= group_size * batch_size
+        for step in tl.static_range(group_size):
             if step < num_left:
                 above = group_excess[step].to(tl.float32)
                 fires = above >= 0.0
