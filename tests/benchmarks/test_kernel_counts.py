@@ -29,9 +29,9 @@ THREADS = np.arange(64)
 """One program of two warps."""
 
 
-def run_instruction(observer: KernelObserver, mnemonic: str, num_threads: int = 64) -> None:
-    """Report an instruction in the first threads. If it is a branch, it jumps back."""
-    observer.on_instruction(Instruction(1, mnemonic, [0], None, mnemonic, "test"), num_threads > THREADS)
+def run_instruction(observer: KernelObserver, mnemonic: str, num_threads: int = 64, index: int = 1) -> None:
+    """Report an instruction in the first threads. If it is a branch, its target is the instruction 0."""
+    observer.on_instruction(Instruction(index, mnemonic, [0], None, mnemonic, "test"), num_threads > THREADS)
 
 
 def count_bytes(observer: KernelObserver) -> tuple[float, float, float]:
@@ -59,21 +59,22 @@ def test_access_touches_the_sectors_of_a_count_by_hand(
 
 
 @pytest.mark.parametrize(
-    ("between", "argument", "kind", "sector_bytes", "num_waits"),
+    ("next_index", "argument", "kind", "sector_bytes", "num_waits"),
     [
-        ("add.f32", "x", Access.LOAD, 512, 2),
-        ("bra", "x", Access.LOAD, 1024, 4),
-        ("add.f32", "y", Access.LOAD, 1024, 2),
-        ("add.f32", "x", Access.STORE, 1024, 2),
+        (2, "x", Access.LOAD, 512, 2),
+        (0, "x", Access.LOAD, 1024, 4),
+        (2, "y", Access.LOAD, 1024, 2),
+        (2, "x", Access.STORE, 1024, 2),
     ],
 )
 def test_only_like_accesses_in_one_iteration_share_a_sector(
-    between: str, argument: str, kind: Access, sector_bytes: int, num_waits: int
+    next_index: int, argument: str, kind: Access, sector_bytes: int, num_waits: int
 ) -> None:
-    """The first access takes the even floats, and the second the odd ones."""
+    """The first access takes the even floats, and the second the odd ones. The branch between may jump back."""
     observer = KernelObserver(np.ones(1), num_warps=2)
     observer.on_global_access("x", Access.LOAD, THREADS, 8 * THREADS, 4)
-    run_instruction(observer, between)
+    run_instruction(observer, "bra")
+    run_instruction(observer, "add.f32", index=next_index)
     observer.on_global_access(argument, kind, THREADS, 8 * THREADS + 4, 4)
     assert count_bytes(observer) == (512, sector_bytes, 1024)
     assert observer.finish().memory_waits == num_waits

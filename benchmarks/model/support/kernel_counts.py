@@ -115,7 +115,9 @@ def count_programs(launch: Launch, weights: Mapping[tuple[int, ...], float]) -> 
 def _make_tensor(name: str, layout: TensorLayout, arguments: Mapping[str, Any]) -> Tensor:
     """Return a kernel's argument. It has values only if they decide which memory the kernel accesses."""
     generator = np.random.default_rng(0)
-    if name == "destination":
+    if name == "destination" and arguments["neuron_stride"] == 1:  # The plain layers' neurons do not shuffle.
+        values = np.arange(layout.shape[0])
+    elif name == "destination":
         values = generator.permutation(layout.shape[0])
     elif name == "tokens":  # Their frequencies follow Zipf's law, as in a text.
         frequencies = 1 / np.arange(1, arguments["vocab_size"] + 1)
@@ -143,16 +145,18 @@ class KernelObserver:
         # The bytes that the current iteration has accessed so far, by argument and kind of access.
         self._accessed: dict[tuple[str, Access], list[NDArray[np.int64]]] = defaultdict(list)
         self._is_loading = False
+        self._previous_index = 0
 
     def on_instruction(self, instruction: Instruction, active: NDArray[np.bool_]) -> None:
+        if instruction.index < self._previous_index:  # Only a branch that really jumps back ends an iteration.
+            self._end_iteration()
+        self._previous_index = instruction.index
         num_warps = self._warp_weights @ active.reshape(-1, WARP_SIZE).any(1)
         self._totals["instructions"] += num_warps
         if instruction.opcode in ("bar", "barrier"):
             self._totals["barriers"] += num_warps
         elif instruction.opcode == "shfl":
             self._totals["shuffles"] += num_warps
-        elif instruction.is_backward_branch:
-            self._end_iteration()
 
     def on_global_access(
         self, argument: str, kind: Access, threads: NDArray[np.int64], offsets: NDArray[np.int64], num_bytes: int

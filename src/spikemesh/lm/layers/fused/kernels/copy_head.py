@@ -5,8 +5,8 @@
 In `sum_votes` and its backward pass, one program handles a block of ages in one batch row, and carries their match
 lengths through time. A row of `tokens` has `num_ages` tokens that are only looked back at, then `max_match - 1` tokens
 in which a match can start, and then the `num_steps` tokens that get logits. `num_voters` is [batch, steps],
-`grad_weight` is [batch, max_match + 1], and `grad_decay` is [batch, ages]. The voters are scattered over the vocabulary,
-so most of them use only 4 bytes of a 32-byte memory sector. These kernels still move far less than those below.
+`grad_weight` is [batch, max_match + 1], and `grad_decay` is [batch, ages]. The voters are scattered over the
+vocabulary, so most use only 4 bytes of a 32-byte memory sector. These kernels still move far less than those below.
 
 In `raise_logits` and its backward pass, one program handles a block of the vocabulary at one position. The logits and
 the votes are [steps, batch, vocabulary]. `grad_gain` and `grad_damping` get one partial sum per program.
