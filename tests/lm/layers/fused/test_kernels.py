@@ -37,6 +37,11 @@ def assert_matches(case: Case, target: Target) -> None:
         torch.testing.assert_close(one, other, rtol=1e-4, atol=atol, check_dtype=False, msg=label.format)
 
 
+def has_rounded_potentials(case: Case) -> bool:
+    """The input, gated and hidden neurons have a norm. The arithmetic of the other neurons' cases is exact."""
+    return case.name.endswith("neurons")
+
+
 def avoid_ties(case: Case) -> Case:
     """Move thresholds until no event depends on a rounding error. Among many potentials, a few always do."""
     *others, threshold, v = (x.float() for x in case.inputs)
@@ -58,7 +63,7 @@ def test_the_comparison_at_startup_passes(target: Target) -> None:
 @pytest.mark.parametrize("target", TARGETS, ids=str)
 def test_kernels_match_the_plain_layers(target: Target, shape: Shape) -> None:
     for case in list_cases(target.dtype, shape):
-        assert_matches(case, target)
+        assert_matches(avoid_ties(case) if has_rounded_potentials(case) else case, target)
 
 
 @pytest.mark.parametrize("size", ["width", "strides"])
@@ -66,7 +71,7 @@ def test_neurons_match_the_plain_layers_at_the_size_of_a_preset(size: str) -> No
     """A whole layer would take too long. Its strides depend on the number of tokens, but not on that of neurons."""
     config, train_config, _ = load_preset("1b")
     shape = Shape(2, 16, config.d_model) if size == "width" else Shape(train_config.seq_len, 16, 20)
-    cases = [case for case in list_cases(torch.float32, shape) if case.name.endswith("neurons")]
+    cases = [case for case in list_cases(torch.float32, shape) if has_rounded_potentials(case)]
     assert cases
     for case in cases:
         assert_matches(avoid_ties(case), T4_FP32)
