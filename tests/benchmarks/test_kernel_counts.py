@@ -107,7 +107,6 @@ def record_launches(function: Callable[[], object]) -> list[Launch]:
 @pytest.mark.long
 def test_sampled_counts_of_real_kernels_equal_a_whole_execution() -> None:
     """The neurons do not fill the last program, neither of their own kernel nor of the norm's."""
-    pytest.importorskip("triton")
     x = torch.empty(300, 32, 16, dtype=torch.float16, device="meta")
     beta = torch.empty(len(x), device="meta")
     neurons = Neurons(
