@@ -44,7 +44,7 @@ def _load_group(pointer, stride, num_left, group_size: tl.constexpr):
     """Return a tuple with the values of the next `group_size` tokens, of which only the first `num_left` exist."""
     values = ()
     for step in tl.static_range(group_size):
-        values += (tl.load(pointer, mask=step < num_left),)
+        values += (tl.load(pointer, mask=step < num_left),)  # type: ignore[assignment]
         pointer += stride
     return values
 
