@@ -121,6 +121,7 @@ nav:
           - design/tokenizer.md
           - design/datasets.md
           - design/bucket.md
+          - design/gpu-estimate.md
           - design/limits.md
   - Results:
       - benchmarks/index.md

@@ -36,6 +36,7 @@ METHODS = (
 LABEL_SKEW = "different_data.label_skew:{letters,curves}.workers{2,3}"
 APART = "{1,4,12}_rounds"
 FROM_START = "partitions.long:1+1.from_start.{4,12,16,17,48}_rounds"
+SECTORS = "gpu_step.step:{1b,10b}.sectors"
 SOAK = "soak.seed{1,2}"
 
 # Each table row's label, with the pattern and format of its cells. One further cell, if present, is the target.
@@ -87,12 +88,15 @@ ROWS = {
     "Three workers on mixed shards": ("different_data.text:mixed.cost", "bpb"),
     "Four workers at top 1/4": ("different_data.same_data:workers4.cost", "bpb"),
     "Sixteen workers at top 1/64, which get no floor": ("different_data.same_data:workers16.cost", "bpb"),
-    "Memory traffic of a step (GB)": ("gpu_step.step:1b.{fused,plain}.traffic", "GB"),
-    "Kernel launches of a step": ("gpu_step.step:1b.{fused,plain}.launches", ",.0f"),
-    "Times that the host waits in a step": ("gpu_step.step:1b.{fused,plain}.synchronizations", ".0f"),
-    "Estimated memory on a T4 (GB)": ("gpu_step.step:1b.{fused,plain}.memory.estimate", "GB"),
-    "Estimated speed on a T4 (tokens/s)": ("gpu_step.step:1b.{fused,plain}.speed", ",.0f"),
-    "The same in text of the books (bytes/s)": ("gpu_step.step:1b.{fused,plain}.speed.books", ",.0f"),
+    "Memory traffic (GB)": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.traffic", "GB"),
+    "Kernel launches": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.launches", ",.0f"),
+    "Times that the host waits": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.synchronizations", ".0f"),
+    "Estimated memory on a T4 (GB)": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.memory.estimate", "GB"),
+    "Estimated speed on a T4 (tokens/s)": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.speed", ",.0f"),
+    "Bytes in touched sectors / needed bytes, in the copy head's votes": (f"{SECTORS}.copy_head.sum_votes", ".2f"),
+    "The same in the worst other kernel": (f"{SECTORS}.without_votes", ".2f"),
+    "Instructions of the fast weights per token and head": ("gpu_step.step:{1b,10b}.fast_weights.instructions", ",.0f"),
+    "The same in text of the books (bytes/s)": ("gpu_step.step:{1b.fused,1b.plain,gpt2}.speed.books", ",.0f"),
     "Test loss of [`storybook`](../reference/storybook.md) (bpb)": ("edge.shipped:loss", "bpb"),
     "Its speed (bytes/s)": ("edge.shipped:speed", ",.0f"),
     "Its writable memory (bytes)": ("edge.shipped:memory", ",.0f"),
@@ -205,7 +209,7 @@ PHRASES = {
     "at {} times the speed of a memory copy": ("accumulate.avx2:accumulate.top25", ".2f"),
     "needs an estimated {} GB": ("gpu_step.step:10b.fused.memory.estimate", "GB"),
     "would train on {} tokens/s, or {} bytes/s": ("gpu_step.step:10b.fused.{speed,speed.books}", ",.0f"),
-    "a token has {} bytes with the vocabulary of `1b`, and {}": ("gpu_step.step:{1b,10b}.bytes_per_token", ".2f"),
+    "Without Triton, `1b` would reach {} tokens/s": ("gpu_step.step:1b.without_triton.speed", ",.0f"),
     "trained `1b` on {} MB": ("billion.swarm:trained", ".1 MB"),
     "model's loss is {} times as high, and": ("quality.books:ratio", ".3f"),
     "reaches {} bpb and the transformer {}": ("quality.wikitext:{spiking,transformer}.loss", "bpb"),
@@ -232,6 +236,18 @@ CLAIM_PHRASES = {
     "followed in {} MB": ("ten_billion.run:follower.memory", "MB"),
 }
 
+# The same for the page about the estimate of a GPU's speed. A row starts with its figure for the earlier kernels.
+GPU_PHRASES = {
+    "votes take {} ms forward and {} ms": ("gpu_step.step:1b.fused.time.copy_head.sum_votes{,_backward}", ".1f"),
+    "{} bytes for `1b`, {} for `10b` and {} for GPT-2": ("gpu_step.step:{1b,10b,gpt2}.bytes_per_token", ".2f"),
+    "| 1.99 | {} |": ("gpu_step.step:10b.sectors.neurons.backward", ".2f"),
+    "| 6,102 | {} |": ("gpu_step.step:1b.fast_weights.instructions", ",.0f"),
+    "| 120 | {} |": ("gpu_step.step:1b.fast_weights.barriers", ".0f"),
+    "| 924 | {} |": ("gpu_step.step:1b.fast_weights.shuffles", ".0f"),
+    "| 19,244 | {} |": ("gpu_step.step:1b.fused.speed", ",.0f"),
+    "| 1,794 | {} |": ("gpu_step.step:10b.fused.speed", ",.0f"),
+}
+
 # These rows quote models that only an earlier commit can train.
 EARLIER_ROWS = {
     "Spiking model that reads bytes": byte_model.LOSS,
@@ -244,7 +260,7 @@ MISSED_TARGETS = (
     "public_run.attacks:{junk,turncoats}.loss_ratio",
     "public_run.many_guests:used_in_last_quarter",
     "edge.bandwidth:1b.share",
-    "gpu_step.step:1b.fused.traffic",
+    f"{SECTORS}.copy_head.{{sum_votes,sum_votes_backward}}",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed0.{wall_seconds,gain}",
@@ -310,6 +326,12 @@ def test_every_row_with_figures_is_checked() -> None:
 @pytest.mark.parametrize("phrase", PHRASES)
 def test_phrase_matches_the_results(phrase: str) -> None:
     assert phrase.format(*format_values(*PHRASES[phrase])) in PAGE
+
+
+@pytest.mark.parametrize("phrase", GPU_PHRASES)
+def test_gpu_estimate_matches_the_results(phrase: str) -> None:
+    page = (ROOT / "docs" / "design" / "gpu-estimate.md").read_text()
+    assert phrase.format(*format_values(*GPU_PHRASES[phrase])) in page
 
 
 @pytest.mark.parametrize("phrase", CLAIM_PHRASES)

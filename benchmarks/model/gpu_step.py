@@ -21,7 +21,7 @@ import argparse
 import json
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,6 +48,7 @@ MAX_SECTOR_RATIO = 1.25
 MAX_FAST_WEIGHT_INSTRUCTIONS = 3350
 TARGETS = {
     "1b.fused.speed.books": 58_000,
+    "1b.fused.traffic": 140e9,
     "1b.fused.launches": 4000,
     "1b.fused.synchronizations": 3,
     "10b.fused.memory.estimate": 13e9,
@@ -71,21 +72,38 @@ def report_kernels(report: Report, preset: str, name_prefix: str = "") -> None:
     plan = replace(plan_for_t4(config, train_config), checkpointing=False)
     costs = count_step(config.replace(num_layers=1), train_config.replace(batch_size=plan.micro_batch), plan).costs
     launches = [key for key in costs if isinstance(key, Launch) and key.name.startswith(name_prefix)]
+    report_sectors(report, preset, launches)
+    fast_weights = {launch: costs[launch].launches for launch in launches if launch.name.startswith("fast_weights.")}
+    if fast_weights:
+        num_token_heads = plan.micro_batch * train_config.seq_len * config.fast_weight_heads
+        report_fast_weights(report, preset, fast_weights, num_token_heads)
+
+
+def report_sectors(report: Report, preset: str, launches: Sequence[Launch]) -> None:
+    """Report the bytes of the sectors that each kernel touches, over the bytes that it needs."""
+    unit = "bytes per needed byte"
+    ratios = {}
     for name in sorted({launch.name for launch in launches}):
         variants = [count_launch(launch) for launch in launches if launch.name == name]
         worst = max(variants, key=lambda counts: counts.sector_bytes / counts.needed_bytes)
-        ratio = worst.sector_bytes / worst.needed_bytes
+        ratios[name] = worst.sector_bytes / worst.needed_bytes
         note = f"the most wasteful of {len(variants)} distinct launches: {describe_counts(worst)}"
-        report.at_most(f"{preset}.sectors.{name}", ratio, "bytes per needed byte", target=MAX_SECTOR_RATIO, note=note)
+        report.at_most(f"{preset}.sectors.{name}", ratios[name], unit, target=MAX_SECTOR_RATIO, note=note)
 
-    fast_weights = [launch for launch in launches if launch.name.startswith("fast_weights.")]
-    if not fast_weights:
-        return
-    num_token_heads = plan.micro_batch * train_config.seq_len * config.fast_weight_heads
+    # The copy head's votes are scattered over the vocabulary, so their ratio would hide those of all other kernels.
+    others = {name: ratio for name, ratio in ratios.items() if not name.startswith("copy_head.sum_votes")}
+    if others:
+        name = max(others, key=others.__getitem__)
+        note = f"{name}, the most wasteful kernel apart from the copy head's votes"
+        report.at_most(f"{preset}.sectors.without_votes", others[name], unit, target=MAX_SECTOR_RATIO, note=note)
+
+
+def report_fast_weights(report: Report, preset: str, launches: Mapping[Launch, float], num_token_heads: int) -> None:
+    """Report the work of one forward and one backward pass, in which each of the `launches` runs the given times."""
     for field in ("instructions", "barriers", "shuffles"):
         by_kernel: dict[str, float] = defaultdict(float)
-        for launch in fast_weights:
-            by_kernel[launch.name] += costs[launch].launches * getattr(count_launch(launch), field) / num_token_heads
+        for launch, num_launches in launches.items():
+            by_kernel[launch.name] += num_launches * getattr(count_launch(launch), field) / num_token_heads
         report.at_most(
             f"{preset}.fast_weights.{field}",
             sum(by_kernel.values()),
@@ -136,7 +154,7 @@ def report_baseline(report: Report, books: Books | None) -> None:
     counts, micro_batch = gpt2_step.count_gpt2_step(train_config.batch_size, train_config.seq_len)
     note = f"{train_config.batch_size} x {train_config.seq_len} tokens; fp16, micro-batch {micro_batch}; not a real GPU"
     report_step(report, "gpt2", counts.costs, train_config, bytes_per_token, note)
-    report.record("gpt2.memory.live", counts.peak_bytes, "bytes", note=note)
+    report.record("gpt2.memory.estimate", counts.peak_bytes, "bytes", note=f"the peak of live tensors; {note}")
 
 
 def report_step(

@@ -141,8 +141,8 @@ def test_baseline_has_the_parameters_and_the_arithmetic_of_gpt2() -> None:
 @pytest.mark.parametrize(
     ("checkpointing", "budget", "peak_bytes"),
     [
-        (False, Cost(900, 400e6, 4.2e6, half_flops=2.4e9, float_flops=0, synchronizations=2), 35e6),
-        (True, Cost(1075, 500e6, 6.1e6, half_flops=3e9, float_flops=0, synchronizations=2), 23e6),
+        (False, Cost(900, 170e6, 4.2e6, half_flops=2.4e9, float_flops=0, synchronizations=2), 35e6),
+        (True, Cost(1075, 195e6, 6.1e6, half_flops=3e9, float_flops=0, synchronizations=2), 23e6),
     ],
 )
 def test_fused_step_stays_within_its_budget(checkpointing: bool, budget: Cost, peak_bytes: float) -> None:

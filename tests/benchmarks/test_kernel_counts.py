@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.common.report import Report
+from benchmarks.model.gpu_step import report_kernels
 from benchmarks.model.support import kernel_counts
 from benchmarks.model.support.gpu_speed import T4, Cost, KernelCounts, Multiprocessors
 from benchmarks.model.support.kernel_counts import (
@@ -22,7 +24,7 @@ from benchmarks.model.support.kernel_counts import (
     sample_programs,
 )
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
-from spikemesh.lm.layers.fused.neurons import Neurons, read_currents
+from spikemesh.lm.layers.fused.neurons import Neurons, fused_lif, read_currents
 from tests.support.ptx import Access, Instruction
 
 THREADS = np.arange(64)
@@ -121,6 +123,26 @@ def test_sampled_counts_of_real_kernels_equal_a_whole_execution() -> None:
 
     # The norm reads `x`. The neurons read it again, and write their events and what the backward pass needs.
     assert 4 * x.nbytes < sum(count_launch(launch).needed_bytes for launch in launches) < 5 * x.nbytes
+
+
+@pytest.mark.long
+def test_time_major_neurons_of_the_plain_modules_waste_no_sectors() -> None:
+    """They do not shuffle their events. A made-up permutation would scatter each event into a sector of its own."""
+    pytest.importorskip("triton")
+    x = torch.empty(8, 2, 256, dtype=torch.float16, device="meta")
+    v = torch.empty(x.shape[1:], device="meta")
+    (launch,) = record_launches(lambda: fused_lif(x, v, v[0], v[0], 2.0, 1))
+    counts = count_launch(launch)
+    assert counts.sector_bytes == pytest.approx(counts.needed_bytes, rel=0.01)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kernels", ["neurons", "fast_weights"])
+def test_recurrent_kernels_meet_their_targets_at_the_small_micro_batch_of_10b(kernels: str) -> None:
+    pytest.importorskip("triton")
+    report = Report(__file__, arguments=[], silent=True)
+    report_kernels(report, "10b", kernels)
+    assert report.lines and report.finish() == 0
 
 
 @pytest.mark.parametrize(

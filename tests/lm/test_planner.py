@@ -15,7 +15,8 @@ import pytest
 
 from benchmarks.common.report import RESULTS
 from benchmarks.model.support.gpu_counter import extrapolate_costs
-from benchmarks.model.support.gpu_speed import T4, plan_for_t4
+from benchmarks.model.support.gpu_speed import plan_for_t4
+from benchmarks.model.support.kernel_counts import estimate_step
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
@@ -119,13 +120,17 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     )
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("preset", ["1b", "1b-deep", "10b"])
+def estimate_t4_speed(preset: str) -> float:
+    pytest.importorskip("triton")
+    config, train_config, _ = load_preset(preset)
+    estimates = estimate_step(extrapolate_costs(config, train_config, plan_for_t4(config, train_config)))
+    return train_config.batch_size * train_config.seq_len / sum(estimate.time_s for estimate in estimates.values())
+
+
+@pytest.mark.parametrize("preset", ["1b", pytest.param("1b-deep", marks=pytest.mark.long), "10b"])
 def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     """On a slow connection, they still suit 100."""
-    config, train_config, _ = load_preset(preset)
-    costs = extrapolate_costs(config, train_config, plan_for_t4(config, train_config))
-    speed = train_config.batch_size * train_config.seq_len / T4.estimate_s(costs.values())
+    speed = estimate_t4_speed(preset) if preset == "1b-deep" else None  # The planner has the speeds of the others.
     assert plan(preset, mbit=20, tokens_per_s=speed).timing.max_workers["network"] > 100
     assert plan(preset, mbit=40, tokens_per_s=speed).timing.bottleneck == "training"
     assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20, tokens_per_s=speed).timing.bottleneck == "network"
