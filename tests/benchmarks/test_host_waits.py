@@ -1,4 +1,4 @@
-"""The measurement of the loop's waits finds a wait where there is one."""
+"""The estimate of a fast card's waits finds a wait where there is one."""
 
 from __future__ import annotations
 
@@ -8,21 +8,33 @@ from typing import Any
 import pytest
 
 from benchmarks.model.support import host_waits
-from spikemesh.diloco.outer import OuterOptimizer
+from benchmarks.model.support.host_waits import Round, estimate_waiting_share
+from spikemesh.diloco.mirror import Mirror
 from spikemesh.lm.presets import load_preset
 
-DELAY_S = 0.05
+DELAY_S = 0.02
 
 
-def test_slow_rebase_counts_for_the_round_and_for_the_rebase(monkeypatch: pytest.MonkeyPatch) -> None:
-    rebase = OuterOptimizer.rebase
+@pytest.mark.long
+def test_all_transfers_and_delays_of_the_loop_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_model = Mirror.read_model
 
-    def rebase_slowly(*args: Any) -> None:
+    def read_slowly(*args: Any) -> None:
         time.sleep(DELAY_S)
-        rebase(*args)
+        read_model(*args)
 
-    monkeypatch.setattr(OuterOptimizer, "rebase", rebase_slowly)
+    monkeypatch.setattr(Mirror, "read_model", read_slowly)
     preset = load_preset("tiny", {"train.warmup_steps": 1, "train.inner_steps": 8})
-    waits = host_waits.measure_waits(preset, step_s=0.0, in_background=False)
-    assert len(waits.round_s) == len(waits.rebase_s) == host_waits.NUM_ROUNDS
-    assert min(waits.round_s + waits.rebase_s) >= DELAY_S
+    rounds = host_waits.measure_rounds(preset, step_s=0.002)
+    model_bytes = 4 * preset.model.layout.num_parameters
+    assert len(rounds) == host_waits.NUM_ROUNDS
+    for round in rounds:
+        assert round.publishing_wait_s >= DELAY_S and round.outer_step_s <= round.publishing_s
+        # The weights, two moments, three evaluations, the outer step and the merged weights, and then any rebases.
+        assert round.bus_bytes / model_bytes in range(8, 9 + preset.train.inner_steps)
+
+
+def test_rebases_that_a_slow_host_has_left_out_count() -> None:
+    slow = Round(publishing_wait_s=0.5, rebase_wait_s=0.25, other_wait_s=0.5, num_rebases=1)
+    assert estimate_waiting_share([slow], training_s=8.0) == pytest.approx(0.2)
+    assert estimate_waiting_share([Round()], training_s=8.0) == 1

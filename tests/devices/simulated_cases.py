@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 import spikemesh
-from spikemesh.diloco.attached import step_log
+from spikemesh.diloco.attached import spare_memory, step_log
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.layers import StdpWindow
 from spikemesh.lm.model import initialize, measure_spike_rates
@@ -242,6 +242,25 @@ def test_attach_publishes_evaluates_resumes_and_rebases(tmp_path: Path, is_defau
         merged = torch.from_numpy(read_merged_weights(tmp_path / "gpu").theta)
     trainable = [values.cpu() for _, values in sorted(resumed.model.named_parameters()) if values.requires_grad]
     assert torch.equal(torch.nn.utils.parameters_to_vector(trainable), merged)
+
+
+@pytest.mark.parametrize(("spare_bytes", "num_moves"), [(10**9, 6), (0, 12)])
+def test_attach_moves_the_model_once_per_evaluation_if_the_device_has_room(
+    tmp_path: Path, device: SimulatedDevice, monkeypatch: pytest.MonkeyPatch, spare_bytes: int, num_moves: int
+) -> None:
+    """A round reads the model, evaluates three times, and reads and writes it to add the outer step."""
+    monkeypatch.setattr(spare_memory, "find_spare_bytes", lambda _: spare_bytes)
+    model = torch.nn.Linear(100, 100, bias=False).to(NAME)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    model.weight.grad = torch.ones_like(model.weight)
+    moved_bytes = []
+    with spikemesh.attach(model, optimizer, tmp_path, sync_every=1, evaluate=lambda: 1.0, options=LOOPBACK):
+        for _ in range(8):  # Rounds this short make each step wait until it is published.
+            device.bus_bytes = 0
+            optimizer.step()
+            moved_bytes.append(device.bus_bytes)
+    # The first rounds also measure the initial weights, and a seal may cause a rebase in any.
+    assert min(moved_bytes) == num_moves * model.weight.nbytes
 
 
 def test_loss_is_read_once_per_period_and_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:

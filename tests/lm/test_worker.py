@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import gc
+import os
+import sys
+import threading
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from weakref import WeakSet
 
 import pytest
@@ -17,6 +20,8 @@ from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker
 from spikemesh.notices import Code, Notice
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.folder import RunFolder
 from tests import hang
 from tests.support.budget import TINY_ROUND, TINY_STEP
 
@@ -54,6 +59,21 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
     finally:
         gc.enable()
     assert num_alive == [0, 0]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has priorities per thread")
+def test_only_a_cpu_trains_at_a_low_priority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_niceness() -> int:
+        return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
+
+    run = spikemesh.create(tmp_path, preset="tiny", tokens=TINY_ROUND, data=argparse.__file__)
+    genesis = RunFolder(run.path).read_genesis()
+    config = NodeConfig()
+    monkeypatch.setattr("spikemesh.lm.train.agreement.check_device", Mock())
+    for device, expected in (("cpu", max(config.nice, get_niceness())), ("cuda", get_niceness())):
+        monkeypatch.setattr(train, "plan_training", Mock(return_value=train.DevicePlan(device=device, micro_batch=1)))
+        training = worker.plan_device(worker.TrainingSetup(config=config), genesis)
+        assert training.get_or_make_thread().submit(get_niceness).result() == expected
 
 
 @pytest.mark.parametrize(

@@ -34,11 +34,13 @@ class SimulatedDevice(_DummyBackendModule):
     Attributes:
         owner: The thread that may use the device. Set it to None to let the next user become the owner.
         violations: The messages of all errors that the device has raised, even if the caller has caught them.
+        bus_bytes: The bytes that were copied between the device and the CPU.
     """
 
     def __init__(self) -> None:
         self.owner: threading.Thread | None = None
         self.violations: list[str] = []
+        self.bus_bytes = 0
         self._libraries = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
@@ -67,6 +69,8 @@ class SimulatedDevice(_DummyBackendModule):
 
     def _copy(self, source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
         self._check_thread("copy_")
+        if source.is_cpu or target.is_cpu:
+            self.bus_bytes += target.nbytes
         _view_on_cpu(target).copy_(_view_on_cpu(source))
         return target
 

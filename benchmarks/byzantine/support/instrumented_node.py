@@ -39,21 +39,23 @@ def measure_training(emit: Emit) -> None:
         emit("scale_ratio", change / max_change)
         original(self, change, max_change)
 
-    def compute_update(original: Callable[..., Any], *args: Any, evaluate: Callable[[], float], **options: Any) -> Any:
+    def check_loss(
+        original: Callable[..., Any], self: OuterOptimizer, result: object, evaluate: Callable[[object], float]
+    ) -> Any:
         losses = []
 
-        def evaluate_and_record() -> float:
-            losses.append(evaluate())
+        def evaluate_and_record(theta: object) -> float:
+            losses.append(evaluate(theta))
             return losses[-1]
 
         try:
-            return original(*args, evaluate=evaluate_and_record, **options)
+            return original(self, result, evaluate_and_record)
         finally:
             if losses:
                 emit("loss_ratio", losses[1] / losses[0])
 
     wrap(OuterOptimizer, "_check_scale", check_scale)
-    wrap(OuterOptimizer, "compute_update", compute_update)
+    wrap(OuterOptimizer, "check_loss", check_loss)
 
 
 def scale_learning_rate(factor: float) -> None:
@@ -73,7 +75,7 @@ def poison(emit: Emit) -> None:
     from spikemesh.diloco.outer.optimizer import OuterOptimizer
 
     def compute_update(original: Callable[..., Any], self: OuterOptimizer, *args: Any, **kwargs: Any) -> Any:
-        kwargs["evaluate"] = None
+        self.check_loss = lambda *_: CLAIMED_LOSS_CHANGE
         self._check_scale = lambda *_: None
         update = original(self, *args, **kwargs)
         emit("weight", update.weight)

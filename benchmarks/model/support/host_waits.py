@@ -1,7 +1,12 @@
-"""Measure for how long the training loop of `1b` waits for the host, with jobs in its own thread and in the background.
+"""Estimate for how long a fast card that trains `1b` waits for the host.
 
-The trainer, the step hook, the node and its store are real. A step sleeps instead of computing, as the host would while
-a GPU works, and the held-out loss is a constant. The "device" is main memory, so no copy crosses a bus.
+All work of the host is real and runs in real time: the trainer's loop, the step hook and its jobs, the copies into and
+out of the staging buffers, and a node with its store, which merges four updates of another worker in each round. The
+sum of all updates has changed almost every weight, as it has late in a run, which makes it slow to read.
+
+`simulated_card.py` stands in for the GPU. The card *waits* whenever it computes neither a step nor a held-out loss, so
+also while it copies. A slow host finishes fewer than four rebases between two publishings, because one rebase then
+takes in several updates. The missing ones are added at the measured wait of the others.
 """
 
 from __future__ import annotations
@@ -10,149 +15,274 @@ import asyncio
 import math
 import tempfile
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import mean
 from typing import Any
 from unittest import mock
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from benchmarks.common.report import Report
+from benchmarks.model.support.simulated_card import (
+    BUS_BYTES_PER_S,
+    WEIGHT_SCALE,
+    SimulatedBuffer,
+    SimulatedCard,
+)
+from spikemesh.diloco import staging
 from spikemesh.diloco.hook import StepHook
-from spikemesh.diloco.outer.result import StepReport
-from spikemesh.diloco.rounds import manager as rounds
+from spikemesh.diloco.rounds import manager
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.data.stream import Position
 from spikemesh.lm.presets import Preset, load_preset
-from spikemesh.lm.train import Trainer
-from spikemesh.lm.train import trainer as trainer_module
+from spikemesh.lm.train import DevicePlan, Trainer, tbptt
+from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.lm.worker import run_loop
+from spikemesh.swarm.clock import NICENESS
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, StoredVector, encode_tiles
 from spikemesh.swarm.node import Node
-from spikemesh.utils.coordinates import Vector
-from spikemesh.utils.files.scratch import get_temp_folder
-from tests.support.lone_node import open_lone_node, receive_foreign_update
+from spikemesh.utils.coordinates import TILE_COORDINATES, Vector, iter_tiles
+from spikemesh.utils.files.scratch import Blob, Scratch, get_temp_folder
+from tests.support.lone_node import open_lone_node
+from tests.support.sim.fixtures import GENESIS, make_update
 
-STEP_S = 0.9
-"""About the estimated time of a step of `1b` on a T4."""
+STEP_S = 0.2
+"""About the time of a step of `1b` on an RTX 4090."""
+STEP_LAUNCHES = 2400
+FORWARD_FRACTION = 1 / 3
+"""A held-out loss takes this part of a step's time and launches."""
+NUM_REBASES = 4
 NUM_ROUNDS = 3
-MAX_ROUND_WAIT_S = 3.0
-MAX_REBASE_WAIT_S = 0.5
+CHANGED_FRACTION = 0.99
+MAX_WAITING_SHARE = 0.05
 
 
 @dataclass
-class Waits:
-    """Times in seconds, one per round.
+class Round:
+    """What happened from the end of one round to the end of the next.
 
     Attributes:
-        round_s: The loop's wait for the end of a round, including the swapping of weights for three evaluations.
-        rebase_s: Its wait for one rebase in the middle of a round.
-        publishing_s: The duration of the job that ends a round.
+        publishing_wait_s: The card's wait for the round's end, and while that round was published.
+        rebase_wait_s: Its wait for all later rebases, and during them.
+        other_wait_s: Its wait while no job was running.
+        outer_step_s: After how long the model had the result of the outer step.
+        publishing_s: After how long the update was published, and the model had the new merged weights.
     """
 
-    round_s: list[float] = field(default_factory=list)
-    rebase_s: list[float] = field(default_factory=list)
-    publishing_s: list[float] = field(default_factory=list)
+    publishing_wait_s: float = 0.0
+    rebase_wait_s: float = 0.0
+    other_wait_s: float = 0.0
+    num_rebases: int = 0
+    bus_bytes: int = 0
+    outer_step_s: float = math.nan
+    publishing_s: float = math.nan
 
 
-class SleepingTrainer(Trainer):
-    """Adds up the time between its steps. In the middle of each round, another worker's update arrives."""
+class SimulatedTrainer(Trainer):
+    """Takes its steps on a `SimulatedCard`, and charges each wait of the card to the job that was running.
+
+    Args:
+        receive_update: Lets another worker's update arrive, without waiting for it.
+
+    Attributes:
+        rounds: The first is trained at no cost, so that there is something to publish. The second is a warm-up.
+    """
 
     def __init__(
-        self, preset: Preset, node: Node, loop: asyncio.AbstractEventLoop, *, step_s: float, **options: Any
+        self,
+        preset: Preset,
+        theta: Vector,
+        card: SimulatedCard,
+        receive_update: Callable[[], None],
+        *,
+        step_s: float,
+        folder: Path,
     ) -> None:
-        text = np.zeros(1 << 16, np.uint8)
-        super().__init__(*preset, node.ledger.theta0, text, seed=0, held_out=text, **options)
-        self._runner.train_step = self._sleep  # type: ignore[method-assign, assignment]
-        self._receive: Callable[[int], None] = lambda seq: asyncio.run_coroutine_threadsafe(
-            receive_foreign_update(node, seq), loop
-        ).result()
+        text = np.zeros(1 << 20, np.uint8)
+        plan = DevicePlan(device="meta", micro_batch=preset.train.batch_size)
+        super().__init__(*preset, theta, text, seed=0, held_out=text, plan=plan, scratch_folder=folder)
+        self._accumulator.backward = self._compute_gradient  # type: ignore[method-assign, assignment]
+        self._card = card
+        self._receive_update = receive_update
         self._step_s = step_s
-        self._step_end_s = 0.0
-        self._waited_s = 0.0
-        self.waits = Waits()
+        self._job: object = None
+        self._was_publishing = False
+        self._round_start_s = 0.0
+        self._idle_s = 0.0
+        self.rounds = [Round()]
 
     def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
         self._hook = hook
+        on_outer_step = hook._on_outer_step
+
+        def time_outer_step(*args: Any) -> None:
+            on_outer_step(*args)
+            self.rounds[-1].outer_step_s = time.perf_counter() - self._round_start_s
+
+        hook._on_outer_step = time_outer_step  # type: ignore[method-assign, assignment]
         super().run(hook, save_position)
 
-    def _sleep(self, *_: object) -> StepReport:
-        self._waited_s += time.perf_counter() - self._step_end_s
+    def compute_loss(self, theta: Vector) -> float:
+        self._card.compute(FORWARD_FRACTION * self._step_s, round(FORWARD_FRACTION * self._num_launches))
+        return 1.0
+
+    @property
+    def _num_launches(self) -> int:
+        return math.ceil(STEP_LAUNCHES * self._step_s / STEP_S)
+
+    def _compute_gradient(self, *_: object) -> tuple[Tensor, Tensor, None]:
         inner_steps = self.train_config.inner_steps
-        if self.learner.round_steps == inner_steps // 2:
-            self._finish_measuring_round()
-            self._receive(1 + self.learner.step // inner_steps)
-            self._change_weights()
-        elif self.learner.round_steps == inner_steps - 1:
-            self.waits.rebase_s.append(self._waited_s)
-            self._waited_s = 0.0
-        if self._hook.job is not None:  # The other steps would only make the benchmark longer.
-            time.sleep(self._step_s)
-        self._step_end_s = time.perf_counter()
-        return StepReport(loss=1.0, num_tokens=self.train_config.batch_size * self.train_config.seq_len)
+        if len(self.rounds) > 1:
+            if self.learner.round_steps % (inner_steps // NUM_REBASES) == inner_steps // NUM_REBASES // 2:
+                self._receive_update()
+            self._card.compute(self._step_s, self._num_launches)
+        self._charge_wait()
+        if self.learner.round_steps == inner_steps - 1:
+            self._begin_round()
+        return torch.ones(()), torch.ones(()), None
 
-    def _finish_measuring_round(self) -> None:
-        if self.learner.step > self.train_config.inner_steps:  # Otherwise this is the first round.
-            self.waits.round_s.append(self._waited_s)
-            self.waits.publishing_s.append(self.learner.round_length.publishing_s)
-        self._waited_s = 0.0
-        if len(self.waits.round_s) == NUM_ROUNDS:
+    def _charge_wait(self) -> None:
+        """Add the wait since the end of the last step. If a job has ended in between, that has caused it."""
+        now_s = time.perf_counter()
+        idle_s = now_s - self._card.computing_s
+        wait_s = idle_s - self._idle_s
+        current = self.rounds[-1]
+        hook = self._hook
+        if hook.is_publishing or self._was_publishing:
+            current.publishing_wait_s += wait_s
+            current.publishing_s = now_s - self._round_start_s
+        elif hook.job is not None or self._job is not None:
+            current.rebase_wait_s += wait_s
+        else:
+            current.other_wait_s += wait_s
+        if hook.job not in (None, self._job) and not hook.is_publishing:
+            current.num_rebases += 1
+        self._idle_s = idle_s
+        self._job = hook.job
+        self._was_publishing = hook.is_publishing
+
+    def _begin_round(self) -> None:
+        self.rounds[-1].bus_bytes = self._card.bus_bytes
+        self._card.bus_bytes = 0
+        if len(self.rounds) == 2 + NUM_ROUNDS:
             raise _Finished
-
-    def _change_weights(self) -> None:
-        for values in self.model.parameters():
-            values.detach().add_(torch.rand_like(values).sub_(0.5), alpha=1e-3)
+        self.rounds.append(Round())
+        self._round_start_s = time.perf_counter()
 
 
 class _Finished(Exception):
     """Ends the loop without the wait for a last save."""
 
 
-async def _measure(preset: Preset, theta: Vector, folder: Path, *, step_s: float, in_background: bool) -> Waits:
+def _make_delta(size: int, fraction: float, folder: Path) -> Blob:
+    """Encode an update that changes a random `fraction` of the weights. All full tiles are equal, which saves time."""
+    rng = np.random.default_rng(2)
+
+    def make_tile(length: int) -> QuantizedDelta:
+        indices = np.flatnonzero(rng.random(length) < fraction)
+        values = rng.normal(0, WEIGHT_SCALE, len(indices)).astype(np.float32)
+        return QuantizedDelta.from_values(values, indices, length, TOP_K, GENESIS.fixed_point_exponent)
+
+    lengths = [span.stop - span.start for span in iter_tiles(size)]
+    tiles = {length: make_tile(length) for length in sorted(set(lengths))}
+    return encode_tiles((tiles[length] for length in lengths), size, folder)
+
+
+def _store_initial_weights(size: int, folder: Path) -> Vector:
+    """Return random weights that are read from a file, like those of a real node."""
+    tile = np.random.default_rng(0).normal(0, WEIGHT_SCALE, min(size, TILE_COORDINATES)).astype(np.float32)
+    file = Scratch(tile.itemsize * size, folder)
+    for span in iter_tiles(size):
+        file.write(tile.itemsize * span.start, tile[: span.stop - span.start].data)
+    return StoredVector(file.read, 0, tile.dtype, (size,))
+
+
+async def _receive(node: Node, seq: int, delta: Blob) -> None:
+    assert await node.publish(*make_update(1, seq, delta=delta, run_id=node.ledger.run_id))
+
+
+async def _measure(preset: Preset, card: SimulatedCard, folder: Path, step_s: float) -> list[Round]:
     loop = asyncio.get_running_loop()
+    size = preset.model.layout.num_parameters
+    theta = _store_initial_weights(size, folder)
+    delta = _make_delta(size, preset.outer.topk_fraction, folder)
+    arrivals: list[Future[None]] = []
     with open_lone_node(folder, theta) as node, ThreadPoolExecutor(1) as thread:
-        build = partial(
-            SleepingTrainer, preset, node, loop, step_s=step_s, scratch_folder=folder, in_background=in_background
-        )
+        await _receive(node, 1, _make_delta(size, CHANGED_FRACTION, folder))
+
+        def receive_update() -> None:
+            arrivals.append(asyncio.run_coroutine_threadsafe(_receive(node, 2 + len(arrivals), delta), loop))
+
+        build = partial(SimulatedTrainer, preset, theta, card, receive_update, step_s=step_s, folder=folder)
         trainer = await loop.run_in_executor(thread, build)
-        worker = Worker(
-            node=node,
-            loop=partial(run_loop, trainer, thread),
-            folder=folder,
-        )
+        worker = Worker(node=node, loop=partial(run_loop, trainer, thread, niceness=NICENESS), folder=folder)
         try:
             await worker.run()
         except _Finished:
             assert not worker.statistics().num_unpublished, "a withheld update would have skipped most of the work"
-    return trainer.waits
+        await asyncio.gather(*map(asyncio.wrap_future, arrivals))
+    return trainer.rounds[2:]
 
 
-def measure_waits(preset: Preset, *, step_s: float, in_background: bool) -> Waits:
-    """Train a model of this preset's size for `NUM_ROUNDS` rounds, with steps of `step_s` seconds."""
-    theta = np.random.default_rng(0).random(preset.model.layout.num_parameters, np.float32)
+@contextmanager
+def _use_card(card: SimulatedCard) -> Iterator[None]:
+    def copy_weights(weights: DeviceWeights) -> None:
+        for values in weights._parameters:
+            card.move_in_memory(2 * values.nbytes)
+
     with (
-        tempfile.TemporaryDirectory(dir=get_temp_folder()) as folder,
-        mock.patch.object(trainer_module, "evaluate_loss", lambda *_, **__: 1.0),
-        mock.patch.object(rounds, "REBASE_COORDINATES_PER_S", math.inf),  # A rebase is due at once.
+        mock.patch.object(staging, "StagingBuffer", partial(SimulatedBuffer, card)),
+        mock.patch.multiple(DeviceWeights, stash=copy_weights, unstash=copy_weights),
+        mock.patch.object(tbptt, "clip_and_step", lambda *_: None),  # The step's time includes it.
+        mock.patch.object(manager, "REBASE_COORDINATES_PER_S", math.inf),  # A rebase is due at once.
     ):
-        return asyncio.run(_measure(preset, theta, Path(folder), step_s=step_s, in_background=in_background))
+        yield
+
+
+def measure_rounds(preset: Preset, *, step_s: float) -> list[Round]:
+    """Train a model of this preset's size for `NUM_ROUNDS` measured rounds, with steps of `step_s` seconds."""
+    card = SimulatedCard()
+    with tempfile.TemporaryDirectory(dir=get_temp_folder()) as folder, _use_card(card):
+        return asyncio.run(_measure(preset, card, Path(folder), step_s))
+
+
+def estimate_rebase_wait_s(rounds: list[Round]) -> float:
+    """Return the mean wait for one rebase. If there was none, its wait is unknown, and counts as infinite."""
+    num_rebases = sum(round.num_rebases for round in rounds)
+    return sum(round.rebase_wait_s for round in rounds) / num_rebases if num_rebases else math.inf
+
+
+def estimate_waiting_share(rounds: list[Round], training_s: float) -> float:
+    """Return the part of the time that the card waits, if the steps of a round take `training_s`."""
+    wait_s = mean(round.publishing_wait_s + round.other_wait_s for round in rounds)
+    wait_s += NUM_REBASES * estimate_rebase_wait_s(rounds)
+    return 1 - training_s / (training_s + wait_s)
 
 
 def report_host_waits(report: Report) -> None:
-    """Report the loop's waits. Only those with jobs in the background, as on a GPU, have targets."""
     preset = load_preset("1b", {"train.warmup_steps": 1})
-    note = f"median of {NUM_ROUNDS} on the CPU, with steps that sleep for {STEP_S} s"
-    round_note = f"{note}; includes swapping the weights for evaluation, but no forward pass"
-    for mode, in_background in (("foreground", False), ("background", True)):
-        report.begin(f"the waits for jobs in the {mode}")
-        waits = measure_waits(preset, step_s=STEP_S, in_background=in_background)
-        round_target = MAX_ROUND_WAIT_S if in_background else None
-        rebase_target = MAX_REBASE_WAIT_S if in_background else None
-        report.at_most(f"wait.{mode}.round", median(waits.round_s), "s", target=round_target, note=round_note)
-        report.at_most(f"wait.{mode}.rebase", median(waits.rebase_s), "s", target=rebase_target, note=note)
-        if in_background:
-            report.record("publishing.background", median(waits.publishing_s), "s", note=f"{note}; the job's duration")
+    inner_steps = preset.train.inner_steps
+    report.begin("the waits of a simulated card")
+    rounds = measure_rounds(preset, step_s=STEP_S)
+    note = f"mean of {NUM_ROUNDS} rounds with {inner_steps} steps of {STEP_S} s; a real host and a simulated card"
+
+    def record_mean(name: str, field: str, unit: str) -> None:
+        report.record(name, mean(getattr(round, field) for round in rounds), unit, note=note)
+
+    record_mean("outer_step", "outer_step_s", "s")
+    record_mean("publishing", "publishing_s", "s")
+    record_mean("rebases", "num_rebases", "per round, after publishing")
+    record_mean("bus", "bus_bytes", "bytes per round")
+    record_mean("wait.publishing", "publishing_wait_s", "estimated s per round")
+    report.record("wait.rebase", estimate_rebase_wait_s(rounds), "estimated s per rebase", note=note)
+    record_mean("wait.other", "other_wait_s", "estimated s per round")
+    share = estimate_waiting_share(rounds, inner_steps * STEP_S)
+    share_note = f"{note}; with {NUM_REBASES} rebases per round, and a bus of {BUS_BYTES_PER_S / 1e9:g} GB/s"
+    report.at_most("wait.share", share, "estimated fraction", target=MAX_WAITING_SHARE, note=share_note)

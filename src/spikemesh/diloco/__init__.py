@@ -10,6 +10,7 @@ They use these modules:
     round_length: Chooses the number of steps per round.
     drift_correction: The rules for workers whose data differs.
     mirror, job_thread, loss_requests: Let that work run in the background, on a copy of the weights.
+    staging: Moves that copy between main memory and a GPU.
 
 The remaining modules connect other code:
     attached: `attach`, for the user's own model and loop.

@@ -15,6 +15,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import nullcontext
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +24,7 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import EndedRound, Learner
-    from spikemesh.diloco.outer.result import StepReport
+    from spikemesh.diloco.outer.result import RoundResult, StepReport
     from spikemesh.diloco.rounds.worker import Worker
 
 
@@ -48,12 +49,44 @@ def run_now(job: Job) -> Future[Outcome]:
     return result
 
 
+class _RebaseTimer:
+    """Decides whether a rebase may start in the middle of a round."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._learner = learner
+        self._start_step = -1
+        self._is_running = False
+        self._num_steps = 0  # How many steps the loop has taken during the last rebase.
+
+    @property
+    def may_start(self) -> bool:
+        learner = self._learner
+        if learner.step == self._start_step:  # With more than one rebase per step, a busy swarm could starve the loop.
+            return False
+        # A round cannot end during a rebase, so the loop would wait for a late one. Publishing rebases anyway.
+        num_reserved = min(2 * self._num_steps, learner.round_length.max_lag_steps)
+        return learner.round_length.num_steps - learner.round_steps >= num_reserved
+
+    def start(self) -> None:
+        self._start_step = self._learner.step
+        self._is_running = True
+
+    def stop(self) -> None:
+        """Note that a job has ended, which may be a rebase."""
+        if self._is_running:
+            self._num_steps = self._learner.step - self._start_step
+        self._is_running = False
+
+
 class StepHook:
     """Rebases a learner's weights and ends its rounds, between the steps of a training loop.
 
     Args:
         start_job: Starts a job and returns its future. It may use another thread only if the learner works on a copy
             of the weights.
+        applies_outer_step_early: Whether the model gets the result of a round before the update is checked, saved and
+            published, so that the loop can train further ahead. The jobs must run in another thread. If publishing
+            then fails, the model has lost a part of its own progress.
 
     Attributes:
         job: The running job, if any.
@@ -68,12 +101,16 @@ class StepHook:
             hook.after_step(report)
     """
 
-    def __init__(self, learner: Learner, worker: Worker, start_job: StartJob = run_now) -> None:
+    def __init__(
+        self, learner: Learner, worker: Worker, start_job: StartJob = run_now, *, applies_outer_step_early: bool = False
+    ) -> None:
         self._learner = learner
         self._worker = worker
         self._rounds = worker.rounds
         self._start_job = start_job
-        self._may_rebase = True  # It allows one rebase per step, so that a busy swarm cannot starve the loop.
+        self._applies_outer_step_early = applies_outer_step_early
+        self._max_lag_steps = 0  # How many steps the loop may take during the current publishing.
+        self._rebase_timer = _RebaseTimer(learner)
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._has_started = False
         self._estimate = ProgressEstimate(self._rounds.round_tokens or 1)  # A run without a budget never reads it.
@@ -106,7 +143,7 @@ class StepHook:
         """Whether the round is complete, or is well under way while the previous one is still being published."""
         learner = self._learner
         if self.is_publishing:
-            return learner.round_steps >= learner.round_length.max_lag_steps
+            return learner.round_steps >= self._max_lag_steps
         return learner.is_round_over
 
     # --- In the loop's thread
@@ -150,7 +187,6 @@ class StepHook:
         self._learner.count_step(report.num_tokens)
         self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
-        self._may_rebase = True
 
     def sync(self) -> None:
         """Start the jobs that are due. Return when none is due, when one is still running, or when training is over."""
@@ -164,8 +200,8 @@ class StepHook:
                 self._end_round()
             elif rounds.is_interrupted or rounds.is_finished:
                 self.job = self._start_job(self._start_round())
-            elif self._may_rebase and rounds.is_rebase_due:
-                self._may_rebase = False
+            elif rounds.is_rebase_due and self._rebase_timer.may_start:
+                self._rebase_timer.start()
                 self.job = self._start_job(self._rebase())
             else:
                 return
@@ -176,6 +212,7 @@ class StepHook:
         self._estimate.num_workers = participation.num_workers
         ended = self._learner.end_round(participation, is_guest=self._rounds.is_guest)
         self.is_publishing = True
+        self._max_lag_steps = self._learner.round_length.max_lag_steps
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
 
@@ -186,6 +223,7 @@ class StepHook:
             self.is_publishing = False
         elif outcome is Outcome.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress(self._learner.state())
+        self._rebase_timer.stop()
         self._has_started = True
         self.is_done = outcome is not Outcome.CONTINUE
         self.job = None
@@ -220,7 +258,7 @@ class StepHook:
         rounds = self._rounds
         start_s = time.monotonic()
         try:
-            result = learner.compute_update(ended, rounds.records)
+            result = learner.compute_update(ended, rounds.records, self._on_outer_step)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
@@ -237,6 +275,20 @@ class StepHook:
         outcome = await self._start_round()
         learner.round_length.record_publishing(time.monotonic() - start_s - self._waited_s)
         return outcome
+
+    def _on_outer_step(self, result: RoundResult) -> None:
+        """If that is wanted, wait until the loop has given the model the result of the outer step."""
+        if not self._applies_outer_step_early:
+            return
+        learner = self._learner
+
+        def update_model() -> None:
+            learner.update_model()
+            self._max_lag_steps = learner.round_length.max_publishing_steps
+
+        # The update comes back with the rebase after publishing, but that of a guest only later, in a pool.
+        with nullcontext() if self._rounds.is_guest else learner.anticipate(result):
+            learner.loss_requests.run(update_model)
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         """Rebase onto the latest merged weights. With `discard_changes` or after a rollback, drop local progress."""

@@ -7,8 +7,8 @@ The outer optimizer, which compresses the changes, works in one of two places:
 
 - **On the model itself.** That needs no second copy of the weights, but the training loop has to wait for it.
 - **On a `Mirror`,** which is a float32 copy. The work can then run in a background thread while the loop trains on.
-  The model and the mirror exchange their changes only between two jobs. The model therefore never lacks the changes
-  that are on their way into the merged weights.
+  The model gets the mirror's changes only at the end of a job, or within `anticipate`. It therefore never lacks the
+  changes that are on their way into the merged weights.
 
 Only the loop's thread ever touches the model.
 
@@ -18,6 +18,8 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -143,7 +145,7 @@ class Learner:
         self._is_reset_due = False
         self._is_updating_model = False
 
-    # --- In the loop's thread. Only the first four may be used while a job runs.
+    # --- In the loop's thread. Only the first four may be used while a job runs, unless it asks for one.
 
     def count_step(self, num_tokens: int) -> None:
         self.step += 1
@@ -188,16 +190,22 @@ class Learner:
             self.round_tokens = 0
             self._is_reset_due = False
         elif self.mirror is not None:
-            self.mirror.exchange()
+            self.mirror.update_model()
         self.model.note_new_weights()
         self._is_updating_model = False
+
+    def _read_model(self) -> None:
+        """Make the outer optimizer's live weights include all steps so far."""
+        self.update_model()
+        if self.mirror is not None:
+            self.mirror.read_model()
 
     def end_round(self, participation: Participation, *, is_guest: bool = False) -> EndedRound:
         """Start the next round, and return the one that has ended. Pass it to `compute_update`.
 
         A guest's update has no buffers and is never dense, because a sealer would reject either.
         """
-        self.update_model()  # The mirror needs the round's last steps.
+        self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
         # With a mirror, the inner optimizer takes further steps before its state is saved.
         inner_state = self.model.state(copy=self.mirror is not None)
@@ -217,7 +225,7 @@ class Learner:
 
     def state(self) -> Tensors:
         """Return what `load_state` needs to continue in the middle of this round. Save it before the next step."""
-        self.update_model()
+        self._read_model()
         counters = np.array([self.step, self.round_steps, self.round_tokens], np.int64)
         return {**self.outer.state(), **self.model.state(copy=False), "learner.counters": counters}
 
@@ -238,12 +246,18 @@ class Learner:
 
     # --- In jobs
 
-    def compute_update(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
+    def compute_update(
+        self,
+        ended: EndedRound,
+        records: RecordSet | None = None,
+        on_outer_step: Callable[[RoundResult], None] = lambda _: None,
+    ) -> RoundResult:
         """Compress a round's changes.
 
         Args:
             ended: The result of `end_round`.
             records: The records that make up the merged weights. Only the drift correction needs them.
+            on_outer_step: Receives the update as soon as it exists, before its loss is checked.
 
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
@@ -257,14 +271,32 @@ class Learner:
             ended.participation.staleness,
             is_dense=ended.is_dense,
             max_change=ended.summary.max_change,
-            evaluate=self._evaluate_live_weights if self.can_evaluate else None,
             num_tokens=ended.num_tokens,
             buffers=ended.summary.buffers,
         )
+        on_outer_step(result)
+        if self.can_evaluate:
+            result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if correction is not None:
             result = correction.record_update(result)
         self.model.note_update(result, ended.step)
         return replace(result, step=ended.step)
+
+    @contextmanager
+    def anticipate(self, result: RoundResult) -> Iterator[None]:
+        """Within a `with` block, let `update_model` give the model its weights as if `result` were merged already.
+
+        The outer step has taken the update out of the mirror, and only the rebase after publishing brings it back. The
+        model gets it in advance, so the next `update_model` after the block takes it away again.
+        """
+        self._shift_model(result, sign=1)
+        yield
+        self._shift_model(result, sign=-1)
+
+    def _shift_model(self, result: RoundResult, *, sign: int) -> None:
+        assert self.mirror is not None
+        for span, indices, changes in self.outer.iter_weighted_changes(result):
+            self.mirror.shift_model(span.start + indices, sign * changes)
 
     def get_state_after(self, ended: EndedRound) -> Tensors:
         """After `compute_update`, return the state from which training continues if the update is published."""
@@ -288,8 +320,3 @@ class Learner:
         if self.mirror is None or not self.can_evaluate:
             return self.measure_loss(theta)
         return self.loss_requests.ask(theta)
-
-    def _evaluate_live_weights(self) -> float | None:
-        if self.mirror is None:
-            return self.model.compute_loss(self.outer.live)  # They are the model's own weights.
-        return self.loss_requests.ask(self.outer.live)

@@ -1,38 +1,43 @@
 """A float32 copy of a model's trainable parameters in main memory, on which rounds are published in the background.
 
-The inner optimizer changes the model while the outer optimizer changes the copy. `Mirror.exchange` adds the changes of
-each to the other. The part of a change that is too small for a bf16 or fp16 parameter remains in the copy, where it
-adds up with later changes.
+The inner optimizer changes the model while the outer optimizer changes the copy. The mirror adds up the changes to the
+copy, and `update_model` adds them to the model. The copy gets the model's own steps only in `read_model`, because a
+rebase does not depend on them. Each direction thus moves the weights once, and the arithmetic runs in the background.
 
-Shape letters: A is the number of trainable parameters, without pruned weights.
+The part of a change that is too small for a bf16 or fp16 parameter remains in the mirror, where it adds up with later
+changes.
+
+Shape letters: A is the number of trainable parameters, without pruned weights, and K a smaller number.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
-import torch
-from torch import Tensor
+import numpy.typing as npt
 
-from spikemesh.diloco.outer.optimizer import Floats
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.utils.coordinates import Vector, iter_tiles
 
 
-class MirroredModel(Protocol):
-    """A model on any device."""
+class MirroredWeights(Protocol):
+    """The trainable parameters of a model on any device, as a flat vector [A]."""
 
     @property
-    def trainable(self) -> Mapping[str, Tensor]:
-        """The parameters by name, in the order of the flat vector."""
+    def is_float32(self) -> bool:
+        """Whether all parameters are float32, so that `write` and `add` lose nothing."""
 
-    def read(self, name: str) -> Tensor:
-        """Return a whole parameter on the CPU. The result may share memory with it."""
+    def read_into(self, values: Floats) -> None:
+        """Copy the weights into `values`."""
 
-    def write(self, name: str, values: Tensor) -> None:
-        """Overwrite a parameter."""
+    def write(self, theta: Vector) -> None:
+        """Overwrite the weights."""
+
+    def add(self, changes: Floats) -> None:
+        """Add `changes` to the weights. Unless `is_float32`, overwrite `changes` with what rounding has dropped."""
 
     def stash(self) -> None:
         """Save the weights for `unstash`."""
@@ -42,90 +47,86 @@ class MirroredModel(Protocol):
 
 
 class Mirror:
-    """The copy. Its methods touch the model, and so must run in the loop's thread.
+    """The copy, as a vector [A] whose slices the outer optimizer can read and assign.
 
     Args:
-        masks: For each pruned parameter, a boolean CPU tensor of its shape that is True for the remaining weights.
-        theta: The initial values [A]. Call `overwrite_model` before the first `exchange`.
+        weights: The model's weights. The constructor overwrites them.
+        theta: The initial values [A].
 
     Attributes:
-        values: The flat parameter vector [A].
-        spans: The coordinates of each trainable parameter, by name.
         is_lent: Whether the model has other weights than its own. It stays True if Ctrl-C interrupts the end of `lend`.
     """
 
-    def __init__(self, model: MirroredModel, masks: Mapping[str, Tensor], theta: Vector) -> None:
-        self._model = model
-        self._masks = masks
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, weights: MirroredWeights, theta: Vector) -> None:
+        self._weights = weights
+        self.shape = theta.shape
         self.is_lent = False
-        self.values: Floats = np.empty(theta.shape, np.float32)
-        for span in iter_tiles(len(self.values)):
-            self.values[span] = theta[span]
-        self.spans: dict[str, slice] = {}
-        self._last_seen: dict[str, Tensor] = {}  # The model's values after the last exchange.
-        start = 0
-        for name, size in count_weights(model, masks).items():
-            self.spans[name] = slice(start, start + size)
-            self._last_seen[name] = torch.empty(size, dtype=model.trainable[name].dtype, device="cpu")
-            start += size
-        self._parts = {name: torch.from_numpy(self.values[span]) for name, span in self.spans.items()}
+        self._values: Floats = np.empty(theta.shape, np.float32)
+        for span in iter_tiles(len(self._values)):
+            self._values[span] = theta[span]
+        self._changes: Floats = np.empty_like(self._values)  # What the model lacks, if `_has_changes`.
+        self._is_update_due = False
+        self.overwrite_model()
 
-    def exchange(self) -> None:
-        """Add the model's changes since the last exchange to the copy, and load the result into the model."""
-        for name, part in self._parts.items():
-            last_seen = self._last_seen[name]
-            # copy = (copy - last seen) + model. In this order, a weight that only the inner optimizer has changed keeps
-            # its value exactly.
-            part.sub_(last_seen)
-            part.add_(read_flat(self._model, name, self._masks))
-            last_seen.copy_(part)
-            self._write(name, last_seen)
+    @property
+    def _has_changes(self) -> bool:
+        return self._is_update_due or not self._weights.is_float32
 
-    def has_model_changed(self) -> bool:
-        """Return whether the model has changed since the last exchange."""
-        seen = self._last_seen.items()
-        return not all(torch.equal(read_flat(self._model, name, self._masks), values) for name, values in seen)
+    # --- In jobs
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        return self._values[span]
+
+    def __setitem__(self, span: slice, values: Floats, /) -> None:
+        self._begin_change()
+        self._changes[span] += values - self._values[span]
+        self._values[span] = values
+
+    def shift_model(self, indices: npt.NDArray[np.integer], changes: Floats) -> None:
+        """Make `update_model` add `changes` [K] at the distinct `indices` [K]. The copy keeps its values."""
+        self._begin_change()
+        self._changes[indices] += changes
+
+    def _begin_change(self) -> None:
+        if not self._has_changes:
+            self._changes.fill(0)  # In `update_model`, the training loop would have to wait for this.
+        self._is_update_due = True
+
+    # --- In the loop's thread, while no job uses the copy
+
+    def update_model(self) -> None:
+        """Add the changes to the copy since the last call to the model."""
+        if self._is_update_due:
+            self._weights.add(self._changes)
+            self._is_update_due = False
+
+    def read_model(self) -> None:
+        """Bring the steps that the model has taken into the copy."""
+        self._weights.read_into(self._values)
+        if self._has_changes:
+            self._values += self._changes
 
     def overwrite_model(self) -> None:
-        """Load the copy into the model, and discard the model's changes since the last exchange."""
-        for name, part in self._parts.items():
-            self._last_seen[name].copy_(part)
-            self._write(name, self._last_seen[name])
+        """Load the copy into the model, and discard the model's steps since the last `read_model`."""
+        self._weights.write(self._values)
+        self._is_update_due = False
+        if not self._weights.is_float32:
+            rounded = self._changes
+            self._weights.read_into(rounded)
+            np.subtract(self._values, rounded, out=self._changes)
+
+    # --- In the loop's thread, at any time
 
     @contextmanager
     def lend(self, theta: Vector) -> Iterator[None]:
         """Load the weights `theta` [A] into the model for the duration of a `with` block. The copy is not used."""
-        self._model.stash()
+        self._weights.stash()
         self.is_lent = True
         try:
-            for name, span in self.spans.items():
-                self._write(name, torch.from_numpy(np.require(theta[span], requirements="W")))
+            self._weights.write(theta)
             yield
         finally:
-            self._model.unstash()
+            self._weights.unstash()
             self.is_lent = False
-
-    def flatten(self, tensors: Mapping[str, Tensor]) -> Floats:
-        """Return one CPU tensor per trainable parameter, such as its gradient, as a vector [A] like `values`."""
-        flat = np.empty_like(self.values)
-        for name, span in self.spans.items():
-            values = tensors[name][self._masks[name]] if name in self._masks else tensors[name].flatten()
-            flat[span] = values.float().numpy()
-        return flat
-
-    def _write(self, name: str, values: Tensor) -> None:
-        shape = self._model.trainable[name].shape
-        if name in self._masks:
-            values = values.new_zeros(shape).masked_scatter_(self._masks[name], values)
-        self._model.write(name, values.view(shape))
-
-
-def read_flat(model: MirroredModel, name: str, masks: Mapping[str, Tensor]) -> Tensor:
-    """Return the values of a parameter in row-major order, without its pruned weights."""
-    return model.read(name)[masks[name]] if name in masks else model.read(name).flatten()
-
-
-def count_weights(model: MirroredModel, masks: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return the length of `read_flat` for each trainable parameter."""
-    parameters = model.trainable
-    return {name: int(masks[name].sum()) if name in masks else values.numel() for name, values in parameters.items()}

@@ -16,7 +16,7 @@ import asyncio
 import gc
 import os
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -76,7 +76,7 @@ class TrainingSetup:
     """Replaces the constructor of `Trainer`, so that `spikemesh doctor` can time the loop."""
 
     def get_or_make_thread(self) -> Executor:
-        return self.thread or make_low_priority_thread(self.config.nice)
+        return self.thread or ThreadPoolExecutor(1, thread_name_prefix="training")
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
         """Choose a device for the run's model. Return None if it is not a spiking model, so the node does not train."""
@@ -143,6 +143,10 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
     plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
+    # A GPU would stand idle whenever the thread that launches its kernels had to yield to another program. On a CPU,
+    # the thread must be a new one, because torch's worker threads keep the priority with which they were started.
+    if plan.device == "cpu":
+        thread = make_low_priority_thread(training.config.nice)
     thread.submit(check_device, model_config, train_config, plan).result()
     state_bytes = estimate_state_bytes(model_config.layout, train_config)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes)
@@ -208,7 +212,8 @@ async def run_loop(
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
     learner = trainer.learner
     jobs = JobThread(make_low_priority_thread(niceness))
-    hook = StepHook(learner, worker, run_now if learner.mirror is None else jobs.start)
+    in_background = learner.mirror is not None
+    hook = StepHook(learner, worker, jobs.start if in_background else run_now, applies_outer_step_early=in_background)
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
     except BaseException:

@@ -5,7 +5,7 @@ A node's folder holds the initial weights, recent updates, a worker's saved trai
 the manifest's updates, and the *live* one also includes the tail. Here, a *follower* is any node that does not train.
 At its peak, the folder has
 
-    initial weights + (sealed + live copies) * snapshot + 2 * training state + updates within the disk budget
+    initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
 A sealer of a public run also has temporary files for pooling its guests' updates, which `check_pooling` adds.
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
@@ -48,9 +48,8 @@ RECORD_BYTES = 330
 """The typical size of a signed update, without its delta."""
 SEALED_COPIES = 2
 """The accumulators of the old and the new manifest are both on disk while a node switches between them."""
-FOLLOWER_LIVE_COPIES = 2
-WORKER_LIVE_COPIES = 3
-"""The live accumulator before and after a merge. A worker also keeps the one that its weights are based on."""
+LIVE_COPIES = 2
+"""The live accumulator before and after a merge."""
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
 POOLING_COPIES = 2
@@ -67,7 +66,7 @@ HOST_BYTES_PER_PARAMETER = 22
 MAX_HOST_BYTES = 220_000_000
 """The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
 MIRROR_COPIES = 2
-"""A GPU worker has two copies in main memory: the weights being published, and those last seen in the model."""
+"""A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
@@ -126,9 +125,11 @@ class Footprint:
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
-        num_copies = SEALED_COPIES + (FOLLOWER_LIVE_COPIES if self.state_bytes is None else WORKER_LIVE_COPIES)
-        num_bytes = self.initial_bytes + num_copies * self.estimate_snapshot_bytes(num_updates)
-        num_bytes += STATE_COPIES * (self.state_bytes or 0)
+        snapshot_bytes = self.estimate_snapshot_bytes(num_updates)
+        num_bytes = self.initial_bytes + (SEALED_COPIES + LIVE_COPIES) * snapshot_bytes
+        if self.state_bytes is not None:
+            # A worker keeps the merged weights in float32, and reads them from a snapshot that may be outdated.
+            num_bytes += max(self.initial_bytes, snapshot_bytes) + STATE_COPIES * self.state_bytes
         if keep_gb is not None:
             num_bytes += round(min(self.get_budget_bytes(keep_gb), num_updates * self.update_bytes))
         return max(num_bytes, DOWNLOAD_COPIES * self.initial_bytes)

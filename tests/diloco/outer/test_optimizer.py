@@ -166,8 +166,9 @@ def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
 def test_loss_check_compares_merged_weights_with_and_without_the_update() -> None:
     optimizer = make_optimizer()
     move(optimizer, np.abs(make_noise(0)))
-    update = optimizer.compute_update(4, evaluate=lambda: 1000 + float(get_live(optimizer).sum()))
-    assert update.loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
+    update = optimizer.compute_update(4)
+    loss_change = optimizer.check_loss(update, lambda theta: 1000 + float(theta[:].sum()))
+    assert loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
     assert get_live(optimizer).all(), "the check does not lose the unsent changes"
 
 
@@ -224,6 +225,41 @@ class Zeros:
         return np.zeros(len(range(*span.indices(*self.shape))), np.float32)
 
 
+class Computed:
+    """Merged weights that are not an array, and that count how many values were read."""
+
+    dtype = np.dtype(np.float32)
+    shape = (SIZE,)
+
+    def __init__(self, values: np.ndarray) -> None:
+        self._values = values
+        self.num_read = 0
+
+    def __getitem__(self, span: slice) -> np.ndarray:
+        self.num_read += len(self._values[span])
+        return self._values[span]
+
+
+@pytest.mark.parametrize("max_heap_bytes", [1024, scratch.MAX_HEAP_BYTES], ids=["file", "memory"])
+def test_merged_weights_are_computed_once_and_act_like_an_array(
+    monkeypatch: pytest.MonkeyPatch, max_heap_bytes: int
+) -> None:
+    monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", max_heap_bytes)
+    views = [Computed(make_noise(seed)) for seed in range(3)]
+    outcomes = []
+    for first, *later in (views, [make_noise(seed) for seed in range(3)]):
+        optimizer = make_optimizer()
+        optimizer.reset(first)
+        for theta in later:
+            move(optimizer, make_noise(9))
+            update = optimizer.compute_update(4)
+            loss_change = optimizer.check_loss(update, lambda values: 1000 + float(values[:].sum()))
+            optimizer.rebase(theta)
+            outcomes.append((update, loss_change, write_tensors(optimizer.state()), optimizer.merged.tobytes()))
+    assert outcomes[:2] == outcomes[2:]
+    assert [view.num_read for view in views] == [SIZE] * 3
+
+
 def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1024)
@@ -235,7 +271,9 @@ def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tm
         move(optimizer, 0.01)
         tracemalloc.start()  # It traces NumPy's arrays, but not the model's tensors.
         try:
-            optimizer.compute_update(4, evaluate=lambda: 1.0)
+            optimizer.check_loss(optimizer.compute_update(4), lambda _: 1.0)
+            with optimizer.use_weights(optimizer.merged):
+                pass
             optimizer.rebase(Zeros(size))
             write_file_atomic(tmp_path / "state", append_checksum(iter_tensor_file_parts(optimizer.state())))
             with open_state(tmp_path / "state") as state:

@@ -1,7 +1,7 @@
 """The trainer with jobs in the background, against the same trainer with jobs in the loop's thread.
 
 The gradients are noise that depends only on the step. Late results of jobs then change nothing but rounding, so any
-lost, repeated or misplaced step shows. Each publishing job is held until the loop has run as far ahead as it may.
+lost, repeated or misplaced step shows. Each outer step is held until the loop has run as far ahead as it may.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 
+from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
@@ -36,9 +37,10 @@ from tests.swarm.node.cluster import USER_PAUSE
 
 CONFIG = TrainConfig(inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001, warmup_steps=2).with_num_updates(3)
 LAG_STEPS = 2
+PUBLISHING_STEPS = 6
 LOOP_THREAD = "the loop"
 DEVICE_METHODS = {
-    DeviceWeights: ("read", "write", "stash"),
+    DeviceWeights: ("read_into", "write", "add", "stash"),
     AdamW: ("reset", "floor_head_moments", "state", "load_state"),
     TBPTTRunner: ("reset",),  # With several ranks, it sends a message to the others.
 }
@@ -80,6 +82,13 @@ class Session:
         ):
             self.trainer = await asyncio.wrap_future(thread.submit(self._build))
             self.trainer._runner.train_step = self._step  # type: ignore[method-assign, assignment]
+            run = self.trainer.run
+
+            def keep_hook(hook: StepHook, *args: Any) -> None:
+                self.hook = hook
+                run(hook, *args)
+
+            self.trainer.run = keep_hook  # type: ignore[method-assign, assignment]
             self.worker = Worker(
                 node=self.node,
                 loop=partial(run_loop, self.trainer, thread),
@@ -175,12 +184,59 @@ def test_background_trains_and_measures_like_the_foreground(make_session: MakeSe
     assert len(set(our_losses)) == CONFIG.num_updates and our_losses == pytest.approx(their_losses, abs=1e-5)
 
 
-def test_loop_waits_once_it_is_a_quarter_of_a_round_ahead(make_session: MakeSession) -> None:
+def test_loop_waits_for_the_outer_step_at_a_quarter_of_a_round_and_for_publishing_at_three(
+    make_session: MakeSession, initial_weights: Floats
+) -> None:
+    """The state is saved, and the update published, only once the loop has trained all the steps that it may."""
+    sessions = make_session(), make_session(in_background=False)
+    weights = []
+    published = []
+    for session in sessions:
+
+        def hold_saving(session: Session = session) -> None:
+            learner = session.trainer.learner
+            session.hold(
+                session.worker.rounds, "save_next_state", lambda: learner.step >= CONFIG.inner_steps + PUBLISHING_STEPS
+            )
+
+        def look(session: Session = session) -> None:
+            weights.append(ParameterVector(session.trainer.model)[:])
+            published.append(len(session.node.ledger.records))
+
+        session.actions = {0: hold_saving} | {CONFIG.inner_steps + lag: look for lag in (LAG_STEPS, PUBLISHING_STEPS)}
+        session.run()
+    assert published == [0, 1, 1, 1]
+    np.testing.assert_allclose(weights[:2], weights[2:], atol=1e-6)
+    assert_same_training(*sessions, initial_weights)
+
+
+def test_slow_rebase_does_not_start_just_before_the_end_of_a_round(make_session: MakeSession) -> None:
+    """The first rebase shows that one takes steps. The second would make the loop wait, so publishing does it."""
     session = make_session()
-    published: list[int] = []
-    session.actions[CONFIG.inner_steps + LAG_STEPS] = lambda: published.append(len(session.node.ledger.records))
+    rebased_steps = []
+
+    def receive(seq: int) -> None:
+        session.call_node(receive_foreign_update(session.node, seq))
+
+    def receive_first() -> None:
+        learner = session.trainer.learner
+        rebase = learner.outer.rebase
+
+        def record(theta: Floats) -> None:
+            rebased_steps.append(learner.step)
+            rebase(theta)
+
+        learner.outer.rebase = record  # type: ignore[method-assign, assignment]
+        session.hold(learner.outer, "rebase", lambda: learner.step >= 3)
+        receive(1)
+
+    def wait_for_job() -> None:
+        wait([session.hook.job] if session.hook.job else [])
+
+    session.actions = {1: receive_first, 4: wait_for_job, CONFIG.inner_steps - 2: lambda: receive(2)}
+    session.actions[CONFIG.inner_steps - 1] = wait_for_job
     session.run()
-    assert published == [1]
+    assert rebased_steps[0] <= 4 and rebased_steps[1] >= CONFIG.inner_steps
 
 
 def test_loop_trains_on_during_a_rebase(make_session: MakeSession, initial_weights: Floats) -> None:

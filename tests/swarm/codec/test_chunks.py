@@ -33,6 +33,14 @@ def test_encoding_follows_the_specification_and_loses_nothing(values: list[int])
     assert decode_chunk(data, len(values)).tolist() == decode_chunk(memoryview(data), len(values)).tolist() == values
 
 
+@pytest.mark.parametrize("num_zeros", [1, 50])
+def test_chunk_with_few_or_many_zeros_follows_the_specification(num_zeros: int) -> None:
+    values = np.random.default_rng(0).permutation([0] * num_zeros + [*range(1000, 1050)])
+    data = encode_chunk(values)
+    assert data == encode_with_python_integers(values.tolist())
+    assert np.array_equal(decode_chunk(data, len(values)), values)
+
+
 def test_largest_chunk_has_the_maximum_size() -> None:
     assert len(encode_chunk(np.full(CHUNK_COORDINATES, 1 << 62))) == MAX_CHUNK_BYTES
 

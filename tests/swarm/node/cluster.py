@@ -225,6 +225,9 @@ class FakeOuterOptimizer:
     def compute_update(self, num_workers: int, staleness: float, **_: object) -> RoundResult:
         return self._trainer.compute_update(num_workers, staleness)
 
+    def check_loss(self, result: RoundResult, evaluate: object) -> None:
+        return None
+
     def state(self) -> dict[str, npt.NDArray[Any]]:
         return {"local_update": self._trainer.live - self._trainer.base}
 

@@ -20,8 +20,8 @@ from torch.optim import Optimizer
 from spikemesh.diloco.attached.arrays import compute_fingerprint, describe_buffer, to_array
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.tensors import unwrap
+from spikemesh.diloco.attached.weights import count_weights
 from spikemesh.diloco.attached_model import ModelDescription
-from spikemesh.diloco.mirror import count_weights
 from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.crdt import LocalTensor
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec

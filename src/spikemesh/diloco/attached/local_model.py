@@ -14,6 +14,7 @@ from spikemesh.diloco.attached.buffers import SharedBuffers
 from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak_lr
 from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.weights import AttachedWeights
 from spikemesh.diloco.attached_model import AttachConfig, format_names, unpack_masks
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.mirror import Mirror
@@ -30,6 +31,7 @@ class AttachedLocalModel(LocalModel):
 
     Attributes:
         learner: The learner of this model.
+        weights: Its trainable parameters.
         node: The node that the model trains for. Replace it if the node restarts with a new key.
         digest: The hash of the merged weights and buffers that were loaded at the start, or by `load_merged_model`.
     """
@@ -47,10 +49,13 @@ class AttachedLocalModel(LocalModel):
         replica = ledger.replica
         theta = ledger.materialize(replica.accumulator)
         masks = {name: torch.from_numpy(mask) for name, mask in unpack_masks(genesis, session.initial_weights).items()}
-        self.mirror = Mirror(model, masks, theta)
-        multipliers = zip(self.mirror.spans.values(), find_lr_multipliers(model), strict=True)
+        for name, mask in masks.items():
+            model.write_mask(name, mask)
+        self.weights = AttachedWeights(model, masks)
+        self._mirror = Mirror(self.weights, theta)
+        multipliers = zip(self.weights.spans.values(), find_lr_multipliers(model), strict=True)
         outer = OuterOptimizer(
-            self.mirror.values,
+            self._mirror,
             OuterConfig.from_dict(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
             lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
@@ -58,9 +63,6 @@ class AttachedLocalModel(LocalModel):
             scratch_folder=session.folder.path,
             max_change_advice="To allow it, start a new run with a larger `max_change`",
         )
-        for name, mask in masks.items():
-            model.write_mask(name, mask)
-        self.mirror.overwrite_model()
 
         self._buffers = SharedBuffers(model, genesis, session.initial_weights)
         self._local = LocalState(model, session.folder, genesis)
@@ -71,17 +73,22 @@ class AttachedLocalModel(LocalModel):
             self,
             outer,
             round_length,
-            mirror=self.mirror,
+            mirror=self._mirror,
             can_evaluate=model.can_evaluate,
             saves_state=False,  # Saving the unsent changes would take longer than publishing the rest.
             step=self._local.step,
         )
         self._first_step = self._local.step
+        self._initial_hash = self.weights.compute_hash()
 
     @property
     def has_stepped(self) -> bool:
         """Whether the loop has taken a step since `attach`."""
         return self.learner.step > self._first_step
+
+    def has_changed(self) -> bool:
+        """Before the first step, return whether anything but the run has changed the weights."""
+        return self.weights.compute_hash() != self._initial_hash
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         self._local.check()
@@ -105,6 +112,8 @@ class AttachedLocalModel(LocalModel):
         if self._buffers.reset != replica.records.manifest.body.reset:  # The admin may have removed updates.
             self._buffers.load(replica)
         self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
+        if not self.has_stepped:
+            self._initial_hash = self.weights.compute_hash()
 
     def note_update(self, result: RoundResult, step: int) -> None:
         if result.is_clipped and not self._has_clipped:
@@ -129,6 +138,6 @@ class AttachedLocalModel(LocalModel):
         ledger = self.node.ledger
         replica = ledger.replica
         self.learner.outer.reset(ledger.materialize(replica.accumulator))
-        self.mirror.overwrite_model()
+        self._mirror.overwrite_model()
         self._buffers.load(replica)
         self.digest = replica.digest.hex()

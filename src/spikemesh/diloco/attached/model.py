@@ -9,7 +9,7 @@ A *shard* is one rank's part of a tensor, which is the whole tensor without FSDP
 
 - Rank 0 sends the run's values to all ranks: `write` for a trainable parameter, `write_mask` for its pruning mask, and
   `write_buffer` for a shared buffer.
-- Each rank puts back copies that it has saved itself. `restore_shards` undoes a trial of other weights (`unstash`) or
+- Each rank puts back copies that it has saved itself. `unstash` undoes a trial of other weights, and `restore_shards`
   the user's `load_state_dict`. `reset_training_state` repairs non-finite buffers, and `evaluate` can swap in the
   initial buffers for one call.
 
@@ -19,7 +19,7 @@ Autocast caches low-precision copies of the weights, so a write clears that cach
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
@@ -31,6 +31,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.optim import Optimizer
 
 from spikemesh.diloco.attached.arrays import describe_buffer, has_same_bits, to_array, to_layout
+from spikemesh.diloco.attached.module_state import preserve_module_state, read_gradient, set_gradients_aside
+from spikemesh.diloco.attached.spare_memory import copy_to_spare_memory
 from spikemesh.diloco.attached.tensors import ModelTensors
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.utils.coordinates import BufferSpec
@@ -233,34 +235,44 @@ class AttachedModel:
     def stash(self) -> None:
         """Save the trainable parameters and shared buffers, so that other weights can be evaluated until `unstash`."""
         self._command("stash")
-        self._stash = self.copy_shards()
+        self._stash = [*copy_to_spare_memory([*self._iter_shards()]), *self._copy_buffer_shards()]
 
     def unstash(self) -> None:
         self._command("unstash")
-        self.restore_shards(self._stash)
+        self._restore_shards(self._stash)
         self._stash = []
 
     def copy_shards(self) -> list[Tensor]:
         """Return CPU copies of this rank's shards of the trainable parameters, and then of the shared buffers.
 
-        A buffer without values gets an empty placeholder. This involves no other rank.
+        This involves no other rank.
         """
+        return [*(shard.to("cpu", copy=True) for shard in self._iter_shards()), *self._copy_buffer_shards()]
+
+    def _copy_buffer_shards(self) -> list[Tensor]:
+        """A buffer without values gets an empty placeholder."""
         buffers = (self.find(name) for name in self._shared_buffers)
-        buffer_shards = [torch.empty(0, device="cpu") if buffer is None else _get_shard(buffer) for buffer in buffers]
-        return [shard.to("cpu", copy=True) for shard in (*self._iter_shards(), *buffer_shards)]
+        shards = [torch.empty(0, device="cpu") if buffer is None else _get_shard(buffer) for buffer in buffers]
+        return [shard.to("cpu", copy=True) for shard in shards]
 
     def restore_shards(self, copies: Sequence[Tensor]) -> bool:
         """Undo all changes since `copy_shards`, and return whether there were any."""
         self._reshard()
+        pairs = zip(self._iter_shards(), copies, strict=False)
+        have_weights_changed = not all(torch.equal(shard.cpu(), copy) for shard, copy in pairs)
+        have_buffers_changed = self._restore_shards(copies)
+        return have_weights_changed or have_buffers_changed
+
+    def _restore_shards(self, copies: Sequence[Tensor]) -> bool:
+        """Return whether a buffer has changed. Comparing the weights would move them all from their device."""
+        self._reshard()
         num_trainable = len(self.tensors.trainable)
-        pairs = [*zip(self._iter_shards(), copies[:num_trainable], strict=True)]
-        changed = [(shard, copy) for shard, copy in pairs if not torch.equal(shard.cpu(), copy)]
-        for shard, copy in changed:
+        for shard, copy in zip(self._iter_shards(), copies[:num_trainable], strict=True):
             shard.copy_(copy)
         torch.clear_autocast_cache()
         buffers = zip(self._shared_buffers, copies[num_trainable:], strict=True)
         were_assigned = [self._set_shard(name, copy) for name, copy in buffers]
-        return bool(changed) or any(were_assigned)
+        return any(were_assigned)
 
     def _iter_shards(self) -> Iterator[Tensor]:
         return map(_get_shard, self.tensors.trainable.values())
@@ -274,7 +286,7 @@ class AttachedModel:
         """
         assert self._evaluate is not None
         self._command("evaluate", "initial" if with_initial_buffers else "")
-        with _preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()), torch.no_grad():
+        with preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()), torch.no_grad():
             self.module.eval()
             if with_initial_buffers:
                 self._swap_in_initial_buffers()
@@ -299,13 +311,13 @@ class AttachedModel:
         """
         self._command("gradient", " ".join(map(str, seeds)))
         self._reshard()  # Only then does an FSDP2 module list the parameters that receive the gradients.
-        with self._preserve_training_state(), _set_gradients_aside(self.module), torch.enable_grad():
+        with self._preserve_training_state(), set_gradients_aside(self.module), torch.enable_grad():
             for seed in seeds:
                 loss = self._call_sample_loss(seed)
                 if not loss.requires_grad:
                     raise TypeError("sample_loss must return a loss that has a gradient. Remove no_grad() or detach()")
                 (loss / len(seeds)).backward()  # type: ignore[no-untyped-call]
-            return {name: _read_gradient(parameter) for name, parameter in self.trainable.items()}
+            return {name: read_gradient(parameter) for name, parameter in self.trainable.items()}
 
     def _call_sample_loss(self, seed: int) -> Tensor:
         assert self._sample_loss is not None
@@ -321,7 +333,7 @@ class AttachedModel:
     @contextmanager
     def _preserve_training_state(self) -> Iterator[None]:
         """Let the model run in its current mode on copies of its buffers, and restore them and the random state."""
-        with _preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()):
+        with preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()):
             for buffer in (*self.tensors.buffers.values(), *self.tensors.transients.values()):
                 if buffer.has_values:  # A layer such as BatchNorm changes its buffers in place.
                     setattr(buffer.module, buffer.attribute, buffer.tensor.detach().clone())
@@ -336,7 +348,7 @@ class AttachedModel:
         self._initial_buffers = self.read_buffers()
 
     def _swap_in_initial_buffers(self) -> None:
-        """Replace the buffers by the initial ones. `_preserve_module_state` undoes this."""
+        """Replace the buffers by the initial ones. `preserve_module_state` undoes this."""
         for name, initial in self._initial_buffers.items():
             buffer = self.tensors.buffers[name]
             current = getattr(buffer.module, buffer.attribute, None)
@@ -373,34 +385,6 @@ def _parse_seeds(text: str) -> list[int]:
     return [int(word) for word in text.split()]
 
 
-def _read_gradient(parameter: Tensor) -> Tensor:
-    """Return the whole dense gradient on the CPU. With FSDP2, all ranks must call this."""
-    gradient = parameter.grad
-    if gradient is None:
-        return torch.zeros(parameter.shape, device="cpu")
-    if isinstance(gradient, DTensor):
-        gradient = gradient.full_tensor()
-    return gradient.to_dense().to("cpu", copy=True)
-
-
-@contextmanager
-def _set_gradients_aside(model: nn.Module) -> Iterator[None]:
-    """Start a block without gradients, and give the parameters their old ones back after it."""
-    gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
-    with ExitStack() as stack:
-        for module in model.modules():
-            # DDP would average the new gradients in its buckets, which the old ones may be views of.
-            if isinstance(module, nn.parallel.DistributedDataParallel) and not module.static_graph:
-                stack.enter_context(module.no_sync())
-        try:
-            for parameter, _ in gradients:
-                parameter.grad = None
-            yield
-        finally:
-            for parameter, gradient in gradients:
-                parameter.grad = gradient
-
-
 def _get_shard(tensor: Tensor) -> Tensor:
     tensor = tensor.detach()
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
@@ -409,20 +393,3 @@ def _get_shard(tensor: Tensor) -> Tensor:
 def _is_writable(tensor: Tensor) -> bool:
     """Return False for a tensor that is sparse, was made in inference mode, or repeats elements as `expand` does."""
     return tensor.layout == torch.strided and not tensor.is_inference() and 0 not in tensor.stride()
-
-
-@contextmanager
-def _preserve_module_state(model: nn.Module) -> Iterator[None]:
-    """Restore each module's mode, and the state of its neurons (snnTorch's buffers, SpikingJelly's memories)."""
-    was_training = model.training
-    modes = [(module, module.training) for module in model.modules()]
-    tables = [vars(module).get(name, {}) for module in model.modules() for name in ("_buffers", "_memories")]
-    copies = [dict(table) for table in tables]
-    try:
-        yield
-    finally:
-        model.train(was_training)  # Some modules do more in `train` than set the flag.
-        for module, is_training in modes:
-            module.training = is_training
-        for table, copy in zip(tables, copies, strict=True):
-            table.update(copy)

@@ -104,9 +104,8 @@ class AttachedNode:
         self.learner = self._model.learner
         if self._training.screener is not None:
             node = service.session.node
-            self._training.screener.start(
-                self.learner, is_needed=node.ledger.genesis.is_public and node.role == "sealer"
-            )
+            is_needed = node.ledger.genesis.is_public and node.role == "sealer"
+            self._training.screener.start(self.learner, self._model.weights, is_needed=is_needed)
         self._training.learner = self.learner
         self._start_hook(service)
 
@@ -250,7 +249,7 @@ class AttachedNode:
             self._training.screener.stop()
         learner.round_tokens += self._step_log.take_report().num_tokens  # They were logged after the last step.
         try:
-            if not self._model.has_stepped and self._model.mirror.has_model_changed():
+            if not self._model.has_stepped and self._model.has_changed():
                 text = (
                     "the weights have changed, but the optimizer that was passed to `attach` took no step. Nothing was "
                     "published, and the model keeps its weights"

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from spikemesh.diloco.attached.description import find_lr_multipliers
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.weights import AttachedWeights
 from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.step import Floats, compute_update_weight
@@ -50,31 +51,31 @@ class AttachedScreener:
 
     # --- In the user's thread
 
-    def start(self, learner: Learner, *, is_needed: bool) -> None:
+    def start(self, learner: Learner, weights: AttachedWeights, *, is_needed: bool) -> None:
         """Begin to measure. If `is_needed`, try `sample_loss` now, so that a mistake in it shows before training."""
         if is_needed:
             self._model.compute_gradient(_draw_seeds()[:1])
+        self._weights = weights
         self._learner = learner
 
     def stop(self) -> None:
         """Do not call `sample_loss` again, because the loop has failed or its model has been replaced."""
         self._learner = None
 
-    def _read_gradient(self, seeds: list[int], learner: Learner) -> Floats:
-        assert learner.mirror is not None
-        return learner.mirror.flatten(self._model.compute_gradient(seeds))
+    def _read_gradient(self, seeds: list[int]) -> Floats:
+        return self._weights.flatten(self._model.compute_gradient(seeds))
 
-    def _read_losses(self, seeds: list[int], learner: Learner) -> Losses:
+    def _read_losses(self, seeds: list[int]) -> Losses:
         return np.array(self._model.compute_losses(seeds), np.float64)
 
-    def _measure_now(self, theta: Vector, measure: Callable[[Learner], T]) -> T | None:
+    def _measure_now(self, theta: Vector, measure: Callable[[], T]) -> T | None:
         learner = self._learner
         # After an interrupted swap of the weights, another one would restore the wrong weights.
         if learner is None or not learner.is_intact:
             return None
         assert learner.mirror is not None
         with learner.mirror.lend(theta):
-            return measure(learner)
+            return measure()
 
     # --- In the node's threads
 
@@ -107,7 +108,7 @@ class AttachedScreener:
         read_losses = partial(self._read_losses, _draw_seeds())
         return self._measure(before, read_losses), self._measure(after, read_losses)
 
-    def _measure(self, theta: Vector, measure: Callable[[Learner], T]) -> T:
+    def _measure(self, theta: Vector, measure: Callable[[], T]) -> T:
         """Wait until the user's thread has called `measure` with the weights `theta` in the model."""
         learner = self._learner
         result = None

@@ -25,8 +25,8 @@ from spikemesh.diloco.attached.arrays import to_array
 from spikemesh.diloco.attached.description import find_peak_lr
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.training import AttachedTraining
+from spikemesh.diloco.attached.weights import read_flat
 from spikemesh.diloco.attached_model import AttachConfig, ModelDescription, pack_initial_buffers
-from spikemesh.diloco.mirror import read_flat
 from spikemesh.diloco.model_functions import ATTACHED, ATTACHED_MODEL
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.diloco.outer.step import Floats

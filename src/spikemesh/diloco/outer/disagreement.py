@@ -24,11 +24,11 @@ from pathlib import Path
 
 import numpy as np
 
+from spikemesh.diloco.outer.file_vector import FileVector
 from spikemesh.diloco.outer.optimizer import Floats, OuterOptimizer
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.codec import WEIGHT_ONE, open_delta
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks, iter_tiles
-from spikemesh.utils.files.scratch import Scratch
 
 MIN_AGREEMENT = 0.3
 """A worker disagrees if the cosine between the sum of its updates and the sum of the others' is below this."""
@@ -89,15 +89,14 @@ class Drift:
     Call `record_update` after each `OuterOptimizer.compute_update`. In the later rounds, call `cancel` before it.
 
     Args:
-        scratch_folder: Where the drift is kept in a temporary file, if it is large.
+        scratch_folder: Where the drift and the last merged weights are kept in temporary files, if they are large.
     """
 
     def __init__(self, outer: OuterOptimizer, scratch_folder: Path | None) -> None:
         self._outer = outer
-        self._last_merged = outer.merged  # This holds on to an old accumulator.
-        self._values = Scratch(DRIFT_BYTES * outer.num_coordinates, scratch_folder)
-        for span in iter_tiles(outer.num_coordinates):
-            self._values.write(DRIFT_BYTES * span.start, bytes(DRIFT_BYTES * (span.stop - span.start)))
+        self._values = FileVector(outer.num_coordinates, scratch_folder)
+        self._last_merged = FileVector(outer.num_coordinates, scratch_folder)
+        self._last_merged.copy_(outer.merged)
 
     def cancel(self, total_weight: float) -> None:
         """Subtract the drift from the local update. A worker that did not would take over the model.
@@ -110,7 +109,7 @@ class Drift:
         for span in iter_tiles(outer.num_coordinates):
             merged = outer.merged[span]
             local_update = outer.live[span] - merged
-            mean_update = (merged - self._last_merged[span]) / np.float32(total_weight or 1.0)
+            mean_update = (merged - self._last_merged.values[span]) / np.float32(total_weight or 1.0)
             # Limit its norm. Otherwise one huge, possibly malicious update would dominate the drift for a long time.
             max_norm = float(np.linalg.norm(local_update))
             norm = float(np.linalg.norm(mean_update))
@@ -121,7 +120,7 @@ class Drift:
             limit = np.abs(local_update)
             canceled = np.clip(drift, -limit, limit)
             outer.live[span] = merged + (local_update - canceled)
-        self._last_merged = outer.merged
+            self._last_merged[span] = merged
 
     def record_update(self, result: RoundResult) -> None:
         """Add what this worker has sent."""
@@ -131,9 +130,8 @@ class Drift:
 
     def _add(self, span: slice, values: Floats) -> Floats:
         """Add `values` to the coordinates `span` of the drift, and return the sum."""
-        offset = DRIFT_BYTES * span.start
-        total = np.frombuffer(self._values.read(offset, values.nbytes), np.float32) + values
-        self._values.write(offset, total.data)
+        total = self._values.values[span] + values
+        self._values[span] = total
         return total
 
 

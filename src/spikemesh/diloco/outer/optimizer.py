@@ -5,13 +5,13 @@ no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
 
 The *live weights* are those that the worker trains, and the *merged weights* are the initial weights plus all published
 updates. Their difference is the *local update*. Updates from other workers are added to both, so they never overwrite
-local progress. The `Learner` calls `rebase` for that, and `compute_update` at the end of a round. The latter includes
-the *self-check*, which withholds an update that is not finite, far too large or clearly harmful.
+local progress. The `Learner` calls `rebase` for that, and `compute_update` and `check_loss` at the end of a round.
+These two are also the *self-check*, which withholds an update that is not finite, far too large or clearly harmful.
 
-The merged weights can be a view of a node's data on disk, and every operation works on one *tile* (a contiguous slice)
-of the parameters at a time. The optimizer's own memory then does not grow with the model.
+Every operation works on one *tile* (a contiguous slice) of the parameters at a time, and the merged weights of a node
+are kept in a temporary file. The optimizer's own memory then does not grow with the model.
 
-Shape letters: A is the number of trainable parameters.
+Shape letters: A is the number of trainable parameters, and K the number of sent values in a tile.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.diloco.outer.config import OuterConfig
+from spikemesh.diloco.outer.file_vector import FileVector
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import compute_momentum, compute_update_weight, keep_remainder_
 from spikemesh.errors import InvalidData, UpdateWithheld
@@ -35,7 +36,6 @@ from spikemesh.swarm.codec import (
     TOP_K,
     WEIGHT_ONE,
     LazyTensor,
-    PackedDelta,
     QuantizedDelta,
     StoredVector,
     TiledTopK,
@@ -44,6 +44,7 @@ from spikemesh.swarm.codec import (
     open_delta,
 )
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles
+from spikemesh.utils.coordinates.chunks import Integers
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -84,7 +85,7 @@ class OuterOptimizer:
         scratch_folder: Where large temporary files go.
 
     Attributes:
-        merged: The latest merged weights [A]. Treat them as read-only, and use `rebase` to change them.
+        merged: The latest merged weights [A]. Treat them as read-only. `rebase` and `reset` may change them in place.
 
     Example:
         outer = OuterOptimizer(ParameterVector(model), OuterConfig())
@@ -111,35 +112,55 @@ class OuterOptimizer:
         self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
         self._scratch_folder = scratch_folder
-        self.merged: Vector = _keep(live[:] if merged is None else merged)
+        self._merged_file: FileVector | None = None
+        self._keep_merged(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
         self._kept_change = 0.0  # The RMS of the local update after the last round, measured like `max_change`.
 
     def rebase(self, theta: Vector) -> None:
-        """Switch to the merged weights `theta` [A], preserving the local update `live - merged`.
-
-        A NumPy array is copied. Any other `Vector` is read again later, and so must never change.
-        """
+        """Switch to the merged weights `theta` [A], preserving the local update `live - merged`."""
+        self._check_shape(theta)
+        file = None if isinstance(theta, np.ndarray) else self._get_merged_file()
         for span, local_update in self._iter_local_update():
-            self.live[span] = theta[span] + local_update
-        self.merged = _keep(theta)
+            merged = theta[span]
+            self.live[span] = merged + local_update
+            if file is not None:
+                file[span] = merged
+        self.merged = theta[:].copy() if file is None else file.values
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
-        self._overwrite_live(theta)
-        self.merged = _keep(theta)
+        self._check_shape(theta)
+        self._keep_merged(theta)
+        self._overwrite_live(self.merged)
         self._num_rounds = 0
         self._kept_change = 0.0
 
-    def _overwrite_live(self, theta: Vector) -> None:
+    def _keep_merged(self, theta: Vector) -> None:
+        if isinstance(theta, np.ndarray):
+            self.merged: Floats = theta.copy()
+        else:
+            file = self._get_merged_file()
+            file.copy_(theta)
+            self.merged = file.values
+
+    def _get_merged_file(self) -> FileVector:
+        """Return the place for merged weights that are not an array. Each read would otherwise compute them again."""
+        self._merged_file = self._merged_file or FileVector(self.num_coordinates, self._scratch_folder)
+        return self._merged_file
+
+    def _check_shape(self, theta: Vector) -> None:
         if theta.shape != self.live.shape:
             raise ValueError(f"expected {self.num_coordinates} coordinates, got shape {theta.shape}")
+
+    def _overwrite_live(self, theta: Vector) -> None:
         for span in iter_tiles(self.num_coordinates):
             self.live[span] = theta[span]
 
     @contextmanager
     def use_weights(self, theta: Vector) -> Iterator[None]:
         """Replace the live weights by `theta` [A] within a `with` block. Large ones wait on disk meanwhile."""
+        self._check_shape(theta)
         dtype = self.live.dtype
         stash = Scratch(dtype.itemsize * self.num_coordinates, self._scratch_folder)
         for span in iter_tiles(self.num_coordinates):
@@ -157,7 +178,6 @@ class OuterOptimizer:
         *,
         is_dense: bool = False,
         max_change: float = math.inf,
-        evaluate: Callable[[], float | None] | None = None,
         num_tokens: int = 0,
         buffers: bytes = b"",
     ) -> RoundResult:
@@ -174,13 +194,11 @@ class OuterOptimizer:
             is_dense: Whether to send all changes, instead of the config's fraction.
             max_change: The largest plausible root-mean-square change of the parameters in this round, after dividing
                 each by its learning-rate multiplier. A larger update is withheld.
-            evaluate: Returns the held-out loss of the live weights, or None. With it, a clearly harmful update is
-                withheld.
             num_tokens: The number of tokens in this round.
             buffers: The encoded values of the buffers that the update carries.
 
         Raises:
-            UpdateWithheld: If the update is not finite, far out of scale or clearly harmful. Call `reset` afterward.
+            UpdateWithheld: If the update is not finite or far out of scale. Call `reset` afterward.
         """
         fraction = 1.0 if is_dense else self.config.topk_fraction
         size = self.num_coordinates
@@ -203,15 +221,11 @@ class OuterOptimizer:
         momentum = compute_momentum(fraction, num_workers, self._num_rounds)
         tiles = self._extract_tiles(top_k, fraction, momentum)
         encoded = encode_tiles(tiles, size, self._scratch_folder, buffers)
-
-        delta = open_delta(encoded, num_coordinates=size, max_buffer_bytes=len(buffers))
-        loss_change = None if evaluate is None else self._check_loss(delta, weight, evaluate)
         return RoundResult(
             delta=encoded,
             weight=weight,
             num_tokens=num_tokens,
             is_clipped=bool(largest_change > math.ldexp(MAX_SENT_VALUE, self.fixed_point_exponent)),
-            loss_change=loss_change,
         )
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
@@ -247,12 +261,23 @@ class OuterOptimizer:
                 + advice
             )
 
-    def _check_loss(self, delta: PackedDelta, weight: int, evaluate: Callable[[], float | None]) -> float | None:
-        """Return how adding the weighted `delta` changes the merged model's loss."""
-        with self.use_weights(self.merged):
-            before = evaluate()
-            self._add_to_live(delta, weight)
-            after = evaluate()
+    def check_loss(self, result: RoundResult, evaluate: Callable[[Vector], float | None]) -> float | None:
+        """Return how merging an update changes the merged model's loss, or None if that cannot be measured.
+
+        Args:
+            result: The result of `compute_update`, before the next `rebase`.
+            evaluate: Returns the held-out loss of the given weights [A], or None.
+
+        Raises:
+            UpdateWithheld: If the update is clearly harmful. Call `reset` afterward.
+        """
+        before = evaluate(self.merged)
+        updated = FileVector(self.num_coordinates, self._scratch_folder)
+        for span, indices, changes in self.iter_weighted_changes(result):
+            tile = self.merged[span].copy()
+            tile[indices] += changes
+            updated[span] = tile
+        after = evaluate(updated.values)
         if before is None or after is None:
             return None
         if not math.isfinite(before):
@@ -265,13 +290,13 @@ class OuterOptimizer:
             )
         return after - before
 
-    def _add_to_live(self, delta: PackedDelta, weight: int) -> None:
-        factor = np.float32(weight / WEIGHT_ONE)
+    def iter_weighted_changes(self, result: RoundResult) -> Iterator[tuple[slice, Integers, Floats]]:
+        """Yield each tile's slice, the indices [K] within it that `result` changes, and what merging adds there [K]."""
+        delta = open_delta(result.delta, num_coordinates=self.num_coordinates, max_buffer_bytes=len(result.delta))
+        factor = np.float32(result.weight / WEIGHT_ONE)
         for span in iter_tiles(self.num_coordinates):
             sent = delta.get_tile(span).unpack()
-            updated = self.live[span]
-            updated[sent.indices] += sent.dequantize(self.fixed_point_exponent) * factor
-            self.live[span] = updated
+            yield span, sent.indices, sent.dequantize(self.fixed_point_exponent) * factor
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the local update and the counters. The node stores the merged weights.
@@ -304,11 +329,6 @@ class OuterOptimizer:
             self.live[span] = self.merged[span] + state["local_update"][span]
         self._num_rounds = state["num_rounds"][:].item()
         self._kept_change = state["kept_change"][:].item()
-
-
-def _keep(theta: Vector) -> Vector:
-    """Return a version of `theta` that the caller cannot change."""
-    return theta.copy() if isinstance(theta, np.ndarray) else theta
 
 
 def _sum_squares(values: Floats) -> float:

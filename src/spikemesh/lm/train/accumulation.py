@@ -121,7 +121,7 @@ class GradientAccumulator:
             if self.loss_scale != 1:
                 torch._foreach_div_(gradients, self.loss_scale)
             # Only here does the host wait for the device, when the whole gradient has been launched.
-            loss, norm = torch.stack([loss, nn.utils.get_total_norm(gradients)]).cpu()
+            loss, norm = _wait_for(torch.stack([loss, nn.utils.get_total_norm(gradients)]))
             if math.isfinite(norm):
                 self._record_success()
                 return loss, norm, state
@@ -177,6 +177,15 @@ class GradientAccumulator:
                 "These batches did not change the weights.",
                 hint=hint,
             )
+
+
+def _wait_for(x: Tensor) -> Tensor:
+    """Return `x` on the CPU. Unlike `cpu` alone, this sleeps while a GPU works, which frees a core."""
+    if x.is_cuda:
+        event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        event.record(torch.cuda.current_stream(x.device))
+        event.synchronize()
+    return x.cpu()
 
 
 @contextmanager

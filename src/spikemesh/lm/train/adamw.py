@@ -13,12 +13,13 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from spikemesh.diloco.outer.optimizer import State, check_state
+from spikemesh.diloco.staging import download
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import select_quantized
 from spikemesh.lm.train.param_groups import ParamGroup, get_param_group
 from spikemesh.lm.train.quantized_moments import QuantizedMoments
-from spikemesh.swarm.codec import LazyTensor
+from spikemesh.swarm.codec import LazyTensor, Tensors
 
 EPSILON = 1e-8
 HEAD_NAME = "head.w_out.weight"
@@ -45,6 +46,7 @@ class AdamW:
         self._quantized: dict[str, QuantizedMoments] = {}
         self._vectors: dict[str, list[Tensor]] = {}
         """For each key of `state()`, such as `adam.exp_avg`, the tensors that are concatenated under it."""
+        self._copies: dict[str, npt.NDArray[Any]] = {}
         quantized_names = select_quantized(model.config.layout, train_config.moment_bits)
         for name, values in self._parameters.items():
             self._groups.setdefault(get_param_group(name, model.config, train_config), []).append(name)
@@ -119,18 +121,24 @@ class AdamW:
             **options,
         )
 
-    def state(self, *, copy: bool = False) -> dict[str, LazyTensor]:
+    def state(self, *, copy: bool = False) -> Tensors:
         """Return the vectors that `load_state` needs to resume bit for bit.
 
         The moments are read one tensor at a time while they are written, so save them before the next step. With
-        `copy`, they are copied to main memory now, and any thread may save them at any time.
+        `copy`, they are copied to main memory now, and any thread may save them until the next such call.
         """
         counters = np.array([self.num_steps, self.in_swarm], np.int64)
-        state = {"adam.counters": LazyTensor(counters.dtype, counters.shape, lambda: [counters])}
+        state: dict[str, npt.NDArray[Any] | LazyTensor] = {"adam.counters": counters}
         for key, buffers in self._vectors.items():
+            dtype = DTYPES[buffers[0].dtype]
             size = sum(buffer.numel() for buffer in buffers)
-            sources = [buffer.to("cpu", copy=True) for buffer in buffers] if copy else buffers
-            state[key] = LazyTensor(DTYPES[buffers[0].dtype], (size,), partial(map, _read_buffer, sources))
+            if copy:
+                if key not in self._copies:  # Writing to new memory takes several times as long, so it is reused.
+                    self._copies[key] = np.empty(size, dtype)
+                download(buffers, self._copies[key])
+                state[key] = self._copies[key]
+            else:
+                state[key] = LazyTensor(dtype, (size,), partial(map, _read_buffer, buffers))
         return state
 
     def load_state(self, state: State) -> None:

@@ -25,8 +25,10 @@ from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, check_state
 from spikemesh.diloco.outer.result import StepReport
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
+from spikemesh.diloco.staging import download, upload
 from spikemesh.lm.data.batches import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.data.stream import Pieces, Position
@@ -127,15 +129,11 @@ class Trainer(LocalModel):
         # round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
 
-        weights = ParameterVector(self.model)
         if in_background is None:
             in_background = plan.device not in FOREGROUND_DEVICES
-        mirror = None
-        if in_background:
-            mirror = Mirror(DeviceWeights(self.model), {}, initial_weights)
-            mirror.overwrite_model()
+        mirror = Mirror(DeviceWeights(self.model), initial_weights) if in_background else None
         outer = OuterOptimizer(
-            weights if mirror is None else mirror.values,
+            ParameterVector(self.model) if mirror is None else mirror,
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
             lr_multipliers=list_lr_multipliers(config, train_config),
@@ -235,24 +233,29 @@ class Trainer(LocalModel):
 
 
 class DeviceWeights:
-    """Lets a `Mirror` copy the model's parameters from and to their device, in the order of `ParameterVector`."""
+    """The `MirroredWeights` of the model, in the order of `ParameterVector`."""
+
+    is_float32 = True
 
     def __init__(self, model: nn.Module) -> None:
-        self.trainable: dict[str, Tensor] = dict(sorted(model.named_parameters()))
-        self._stash: dict[str, Tensor] = {}
+        self._parameters = [values.detach() for _, values in sorted(model.named_parameters())]
+        self._stash: list[Tensor] = []
 
-    def read(self, name: str) -> Tensor:
-        return self.trainable[name].detach().cpu()
+    def read_into(self, values: Floats) -> None:
+        download(self._parameters, values)
 
-    def write(self, name: str, values: Tensor) -> None:
-        self.trainable[name].detach().copy_(values)
+    def write(self, theta: Vector) -> None:
+        upload(theta, self._parameters)
+
+    def add(self, changes: Floats) -> None:
+        upload(changes, self._parameters, add=True)
 
     def stash(self) -> None:
         """Save the weights on their device for `unstash`. Between steps, the freed gradients leave that much room."""
         with explain_out_of_memory():
-            self._stash = {name: values.detach().clone() for name, values in self.trainable.items()}
+            self._stash = [values.clone() for values in self._parameters]
 
     def unstash(self) -> None:
-        for name, values in self._stash.items():
-            self.write(name, values)
-        self._stash = {}
+        for values, saved in zip(self._parameters, self._stash, strict=True):
+            values.copy_(saved)
+        self._stash = []

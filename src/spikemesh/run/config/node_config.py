@@ -76,7 +76,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0 uses as many as fit", ge=0)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
-    nice: Annotated[int, Meta(description="nice value of the training thread", ge=0, le=MAX_NICENESS)] = NICENESS
+    nice: Annotated[int, Meta(description="nice value of the work on the CPU", ge=0, le=MAX_NICENESS)] = NICENESS
     duration: Annotated[str, Meta(description="stop this long after each start, such as 2h")] = field(
         default="", name="for"
     )

@@ -13,6 +13,7 @@ Shape letters: N is the number of values in the chunk.
 from __future__ import annotations
 
 import numpy as np
+import numpy.typing as npt
 
 from spikemesh.errors import InvalidData
 from spikemesh.swarm.crdt.accumulator import ChunkValues
@@ -21,12 +22,14 @@ from spikemesh.utils.files.scratch import Blob
 
 MAX_WIDTH = 8
 MAX_CHUNK_BYTES = 1 + CHUNK_COORDINATES // 8 + MAX_WIDTH * CHUNK_COORDINATES
+MIN_DENSITY_FOR_MASK = 0.9
+"""If more values than this are nonzero, NumPy selects them faster by a boolean mask than by their indices."""
 
 
 def encode_chunk(values: ChunkValues) -> bytes:
     """Encode `values` [N] with the smallest width that holds all of them in two's complement."""
     is_nonzero = values != 0
-    nonzero = values if is_nonzero.all() else values.compress(is_nonzero)
+    nonzero = values[_select(is_nonzero)]
     if not len(nonzero):
         return b""
     # A negative `n` needs as many bits as `~n`, which is `-n - 1`. For example, -128 fits in a byte just as 127 does.
@@ -36,7 +39,7 @@ def encode_chunk(values: ChunkValues) -> bytes:
     # View the first `width` bytes of every eight, as opaque ("V") items.
     low_bytes = np.ndarray(len(nonzero), f"V{width}", little_endian, strides=(MAX_WIDTH,))
     bitmap = np.packbits(is_nonzero, bitorder="little")
-    return b"".join((bytes([width]), bitmap.data, low_bytes.copy().tobytes()))
+    return b"".join((bytes([width]), bitmap.data, low_bytes.copy().view(np.uint8).data))
 
 
 def decode_chunk(data: Blob, size: int) -> ChunkValues:
@@ -66,5 +69,10 @@ def decode_chunk(data: Blob, size: int) -> ChunkValues:
     if count == size:
         return nonzero
     values = np.zeros(size, np.int64)
-    values[np.flatnonzero(is_nonzero)] = nonzero
+    values[_select(is_nonzero)] = nonzero
     return values
+
+
+def _select(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_ | np.intp]:
+    """Return the fastest index that selects the same values as `mask` [N]."""
+    return mask if np.count_nonzero(mask) > MIN_DENSITY_FOR_MASK * len(mask) else np.flatnonzero(mask)

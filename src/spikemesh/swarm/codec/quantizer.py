@@ -33,6 +33,8 @@ from spikemesh.swarm.crdt import FIXED_POINT_BITS
 
 MAX_LEVEL = 127
 NUM_CODES = 16
+COUNTED_VALUES = 1 << 17
+"""`np.bincount` copies its input to int64. It is twice as fast on this many values, whose copy stays in the cache."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +100,9 @@ class TiledTopK:
         self._num_tied_so_far = 0
 
     def count(self, values: npt.NDArray[np.float32]) -> None:
-        self._histogram += np.bincount(_find_bins(values), minlength=len(self._histogram))
+        for start in range(0, len(values), COUNTED_VALUES):
+            bins = _find_bins(values[start : start + COUNTED_VALUES])
+            self._histogram += np.bincount(bins, minlength=len(self._histogram))
 
     def select(self, values: npt.NDArray[np.float32]) -> npt.NDArray[np.int64]:
         """Return the ascending indices of this tile's selected values. Raise `ValueError` if one is not finite."""
@@ -127,7 +131,9 @@ class TiledTopK:
 
 def _find_bins(values: npt.NDArray[np.float32]) -> npt.NDArray[np.int32]:
     """Return each float's 8 exponent bits and first 7 mantissa bits, without the sign. They order the magnitudes."""
-    return (values.view(np.int32) >> 16) & 0x7FFF
+    bins = values.view(np.int32) >> 16
+    bins &= 0x7FFF
+    return bins
 
 
 def quantize(

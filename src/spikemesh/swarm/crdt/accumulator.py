@@ -191,8 +191,10 @@ class Accumulator:
             offset = index * CHUNK_COORDINATES
             low = max(start, offset)
             high = min(stop, offset + CHUNK_COORDINATES)
-            change = self.chunks[index].values[low - offset : high - offset].astype(np.float64) * scale
-            weights[low - start : high - start] = initial_weights[low:high] + change
+            total = self.chunks[index].values[low - offset : high - offset].astype(np.float64)
+            total *= scale
+            total += initial_weights[low:high]
+            weights[low - start : high - start] = total
         return weights
 
     @cached_property

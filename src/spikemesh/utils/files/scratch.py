@@ -69,6 +69,14 @@ class Scratch:
         with os_errors("reading a temporary file in", self._folder):
             return os.pread(self._fd, length, offset)
 
+    def map(self, length: int) -> memoryview:
+        """Before the first write, return a read-only view of `length` bytes. It shows zeros, and later all writes."""
+        if self._memory is not None:
+            return self._memory[:length].toreadonly()
+        with os_errors("writing a temporary file in", self._folder):
+            os.ftruncate(self._fd, length)
+            return map_file(self._fd)
+
     def view(self, offset: int, length: int) -> Blob:
         """Return a range that has been written and will not change. A large range is not copied."""
         if length <= MAX_HEAP_BYTES:

@@ -154,7 +154,7 @@ def join(
     nice: Annotated[
         int | None,
         _option(
-            COMPUTE, "Unix nice value for training. Higher means lower priority. Default: 10.", min=0, max=MAX_NICENESS
+            COMPUTE, "Unix nice value for CPU work. Higher means lower priority. Default: 10.", min=0, max=MAX_NICENESS
         ),
     ] = None,
     train: Annotated[
