@@ -17,9 +17,9 @@ Read `compiler.py`, `parser.py` and `machine.py` in this order. To add an instru
 from tests.support.ptx.compiler import Launch, compile_kernel, emulate, intercept_launches
 from tests.support.ptx.errors import KernelError, UnknownInstructionError
 from tests.support.ptx.machine import Kernel, execute
-from tests.support.ptx.memory import Access, materialize
+from tests.support.ptx.memory import materialize
+from tests.support.ptx.observer import Access, Observer
 from tests.support.ptx.parser import Instruction
-from tests.support.ptx.threads import Observer
 
 __all__ = [
     "Access",

@@ -13,7 +13,7 @@ import torch
 
 from tests.support.ptx.machine import Kernel, execute
 from tests.support.ptx.memory import WARP_SIZE
-from tests.support.ptx.threads import Observer
+from tests.support.ptx.observer import Observer
 
 _compiled: dict[tuple[object, ...], Kernel] = {}
 

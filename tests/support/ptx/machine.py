@@ -14,8 +14,9 @@ from torch import Tensor
 from tests.support.ptx.errors import KernelError
 from tests.support.ptx.instructions import Effect, Reader, decode, make_reader
 from tests.support.ptx.memory import WARP_SIZE, Array
+from tests.support.ptx.observer import Observer
 from tests.support.ptx.parser import SPECIAL_REGISTERS, Code, Instruction, parse
-from tests.support.ptx.threads import Observer, Threads
+from tests.support.ptx.threads import Threads
 
 
 class Step(NamedTuple):

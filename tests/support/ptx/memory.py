@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Mapping
-from enum import StrEnum
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from tests.support.ptx.errors import KernelError
+from tests.support.ptx.observer import Access, Observer
 
 Array = NDArray[Any]
 
@@ -25,14 +25,6 @@ WARP_SIZE = 32
 
 _MAP_NORESERVE = 0x4000  # Linux's flag for a mapping that may be larger than the machine's memory.
 _NEVER = 0  # The stamp of a cell that has not been accessed.
-
-
-class Access(StrEnum):
-    """What an instruction does with memory."""
-
-    LOAD = "load"
-    STORE = "store"
-    ATOMIC = "atomic"
 
 
 def allocate_zeros(size: int, dtype: type[np.generic]) -> Array:
@@ -45,9 +37,8 @@ def allocate_zeros(size: int, dtype: type[np.generic]) -> Array:
 def materialize(tensor: Tensor) -> Tensor:
     """Return zeros on the CPU with the layout of a `meta` tensor. They take up memory only where they are touched."""
     storage = allocate_zeros(max(tensor.untyped_storage().nbytes(), tensor.element_size()), np.uint8)
-    return (
-        torch.from_numpy(storage).view(tensor.dtype).as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
-    )
+    elements = torch.from_numpy(storage).view(tensor.dtype)
+    return elements.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
 
 
 class Clock:
@@ -185,7 +176,7 @@ class GlobalMemory:
 
     _SPACING = 1 << 48
 
-    def __init__(self, tensors: Mapping[str, Tensor], clock: Clock, observer: Any) -> None:
+    def __init__(self, tensors: Mapping[str, Tensor], clock: Clock, observer: Observer | None) -> None:
         self.pointers: dict[str, int] = {}
         self._arguments: dict[int, _Argument] = {}
         self._observer = observer

@@ -3,29 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
 
 import numpy as np
 from torch import Tensor
 
-from tests.support.ptx.memory import Access, Array, Clock, GlobalMemory, SharedMemory
-from tests.support.ptx.parser import Instruction, Register
+from tests.support.ptx.memory import Array, Clock, GlobalMemory, SharedMemory
+from tests.support.ptx.observer import Observer
+from tests.support.ptx.parser import Register
 
 UNSIGNED: dict[int, np.dtype] = {1: np.dtype(bool)} | {bits: np.dtype(f"uint{bits}") for bits in (8, 16, 32, 64)}
 """The dtype that holds a given number of bits."""
-
-
-class Observer(Protocol):
-    """Watches an execution. Threads are numbered by program, in the order of execution, and then by their ID."""
-
-    def on_instruction(self, instruction: Instruction, active: Array) -> None:
-        """The threads in the mask `active` have reached an instruction. A GPU issues it even if its guard is false."""
-
-    def on_global_access(self, argument: str, kind: Access, threads: Array, offsets: Array, num_bytes: int) -> None:
-        """Each of the numbered `threads` accesses `num_bytes` bytes of a tensor.
-
-        The `offsets` are in bytes from the start of the tensor's storage, which a GPU aligns to 256 bytes.
-        """
 
 
 class Registers(dict[Register, Array]):

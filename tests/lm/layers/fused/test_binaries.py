@@ -20,12 +20,14 @@ from spikemesh.lm.model import FusedModel, ModelConfig, SpikingLM
 from spikemesh.lm.presets import load_preset
 from tests.lm.layers.fused.targets import T4_FP16, TARGETS, Target, list_cases
 from tests.lm.model.conftest import VARIANTS
-from tests.support.ptx import Instruction, Kernel, Launch, execute, intercept_launches, materialize
+from tests.support.ptx import Kernel, Launch, execute, intercept_launches, materialize
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[4]
 GPU_PRESETS = ["25m", "1b", "1b-deep", "10b"]
+SHORT_RUN = 4000
+"""Enough instructions for a few tokens in every kernel."""
 
 
 def list_kernel_names() -> set[str]:
@@ -112,17 +114,17 @@ def test_kernels_fit_into_the_registers(target: Target, tmp_path: Path) -> None:
             assert registers <= 72, "these kernels need most of a T4's threads to hide the memory's latency"
 
 
-class IterationLimit:
-    """An observer that ends an execution after some iterations of its loops, and so after a few tokens."""
+class InstructionLimit:
+    """An observer that ends an execution after a number of instructions."""
 
     class Reached(Exception):
         pass
 
-    def __init__(self, num_iterations: float) -> None:
-        self._remaining = num_iterations
+    def __init__(self, num_instructions: float) -> None:
+        self._remaining = num_instructions
 
-    def on_instruction(self, instruction: Instruction, active: object) -> None:
-        self._remaining -= instruction.is_backward_branch
+    def on_instruction(self, *_: object) -> None:
+        self._remaining -= 1
         if self._remaining < 0:
             raise self.Reached
 
@@ -130,14 +132,14 @@ class IterationLimit:
         pass
 
 
-def run_outermost_programs(launch: Launch, capability: int, max_iterations: float) -> None:
+def run_outermost_programs(launch: Launch, capability: int, max_instructions: float) -> None:
     """Run the first and the last program on zeros. The emulator fails if an address is wrong."""
     arguments = {name: materialize(x) if isinstance(x, Tensor) else x for name, x in launch.arguments.items()}
     if (destination := arguments.get("destination")) is not None:  # Zeros would send all neurons to the same row.
         destination.copy_(torch.arange(len(destination)).flip(0))
     programs = sorted({(0,) * len(launch.grid), tuple(size - 1 for size in launch.grid)})
-    with suppress(IterationLimit.Reached):
-        limit = IterationLimit(max_iterations)
+    with suppress(InstructionLimit.Reached):
+        limit = InstructionLimit(max_instructions)
         execute(launch.compile(capability), launch.grid, arguments, programs=programs, observer=limit)
 
 
@@ -146,11 +148,11 @@ def run_outermost_programs(launch: Launch, capability: int, max_iterations: floa
 def test_launches_of_the_presets_are_compared_and_stay_in_bounds(target: Target, preset: str) -> None:
     config, train_config, _ = load_preset(preset)
     # One combination follows whole sequences, so that the code after the loops runs too.
-    max_iterations = torch.inf if (target, preset) == (T4_FP16, "1b") else 8
+    max_instructions = torch.inf if (target, preset) == (T4_FP16, "1b") else SHORT_RUN
     for launch in record_step(config, target.dtype, 16, train_config.seq_len):
         is_compared = launch.compile(target.capability) in compile_comparison(target)
         assert is_compared, launch.name
-        run_outermost_programs(launch, target.capability, max_iterations)
+        run_outermost_programs(launch, target.capability, max_instructions)
 
 
 def test_offsets_do_not_overflow_32_bits() -> None:
@@ -159,4 +161,4 @@ def test_offsets_do_not_overflow_32_bits() -> None:
     length = 8192
     assert config.d_model * batch_size * length > 2**31
     for launch in record_step(config, T4_FP16.dtype, batch_size, length):
-        run_outermost_programs(launch, T4_FP16.capability, max_iterations=8)
+        run_outermost_programs(launch, T4_FP16.capability, max_instructions=SHORT_RUN)
