@@ -97,7 +97,7 @@ def _iter_pieces(tensors: Sequence[Tensor]) -> Iterator[tuple[slice, Tensor]]:
     """Yield flat views [P] that cover the tensors, each with its slice of the vector."""
     start = 0
     for tensor in tensors:
-        for piece in tensor.detach().view(-1).split(PIECE_ELEMENTS):
+        for piece in torch.split(tensor.detach().view(-1), PIECE_ELEMENTS):
             stop = start + len(piece)
             yield slice(start, stop), piece
             start = stop

@@ -14,7 +14,7 @@ from spikemesh.utils.system import lower_thread_priority, uptime_s
 Result = TypeVar("Result")
 
 NICENESS = 10
-"""Default Unix niceness of the training thread. A positive value lets other programs use the CPU first."""
+"""Default Unix niceness of training on a CPU. A positive value lets other programs use the CPU first."""
 
 MAX_TIMER_S = 5.0
 """Longest single timer within `SystemClock.sleep`.

@@ -112,6 +112,7 @@ class OuterOptimizer:
         self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
         self._scratch_folder = scratch_folder
+        self.merged: Floats
         self._merged_file: FileVector | None = None
         self._keep_merged(live[:] if merged is None else merged)
         self._num_rounds = 0  # Since the last reset.
@@ -138,7 +139,7 @@ class OuterOptimizer:
 
     def _keep_merged(self, theta: Vector) -> None:
         if isinstance(theta, np.ndarray):
-            self.merged: Floats = theta.copy()
+            self.merged = theta.copy()
         else:
             file = self._get_merged_file()
             file.copy_(theta)
