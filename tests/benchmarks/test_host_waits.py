@@ -29,12 +29,13 @@ def test_all_transfers_and_delays_of_the_loop_count(monkeypatch: pytest.MonkeyPa
     model_bytes = 4 * preset.model.layout.num_parameters
     assert len(rounds) == host_waits.NUM_ROUNDS
     for round in rounds:
-        assert round.publishing_wait_s >= DELAY_S and round.outer_step_s <= round.publishing_s
-        # The weights, two moments, three evaluations, the outer step and the merged weights, and then any rebases.
-        assert round.bus_bytes / model_bytes in range(8, 9 + preset.train.inner_steps)
+        assert round.publishing_wait_s >= DELAY_S + round.stall_s
+        # The weights, two moments, three evaluations and the result of publishing, and then any rebases.
+        assert round.bus_bytes / model_bytes in range(7, 8 + preset.train.inner_steps)
 
 
 def test_rebases_that_a_slow_host_has_left_out_count() -> None:
-    slow = Round(publishing_wait_s=0.5, rebase_wait_s=0.25, other_wait_s=0.5, num_rebases=1)
+    slow = Round(publishing_wait_s=0.5, stall_s=0.25, rebase_wait_s=0.25, other_wait_s=0.5, num_rebases=1)
     assert estimate_waiting_share([slow], training_s=8.0) == pytest.approx(0.2)
+    assert estimate_waiting_share([slow], training_s=7.0, with_stall=False) == pytest.approx(0.2)
     assert estimate_waiting_share([Round()], training_s=8.0) == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import nn
 
@@ -17,7 +17,7 @@ from spikemesh.lm.train.trainer import DeviceWeights
 SIZE = 6
 CHANGE = 2.0**-10
 """bf16 cannot add this to a weight of 1, but float32 adds it exactly."""
-ACTIONS = "step", "change", "shift", "update", "read", "lend"
+ACTIONS = "step", "change", "update", "read", "lend"
 
 
 def make_weights(kind: str, model: nn.Module) -> MirroredWeights:
@@ -29,6 +29,7 @@ def make_weights(kind: str, model: nn.Module) -> MirroredWeights:
 @pytest.mark.parametrize(
     ("kind", "dtype"), [("built-in", torch.float32), ("attached", torch.float32), ("attached", torch.bfloat16)]
 )
+@example(actions=["change", "update", "step"])
 @given(actions=st.lists(st.sampled_from(ACTIONS), max_size=12))
 def test_model_and_copy_end_with_the_sum_of_all_changes(kind: str, dtype: torch.dtype, actions: list[str]) -> None:
     model = nn.Linear(SIZE, 1, bias=False, dtype=dtype)
@@ -42,9 +43,6 @@ def test_model_and_copy_end_with_the_sum_of_all_changes(kind: str, dtype: torch.
         elif action == "change":
             mirror[1:SIZE] = mirror[1:SIZE] + np.float32(3 * CHANGE)
             expected[1:] += 3 * CHANGE
-        elif action == "shift":
-            mirror.shift_model(np.array([0, 2]), np.full(2, CHANGE, np.float32))
-            expected[[0, 2]] += CHANGE
         elif action == "update":
             mirror.update_model()
             assert torch.equal(weight, torch.from_numpy(expected).to(dtype)) or dtype != torch.float32

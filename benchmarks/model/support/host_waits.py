@@ -70,18 +70,18 @@ class Round:
 
     Attributes:
         publishing_wait_s: The card's wait for the round's end, and while that round was published.
+        stall_s: The part of that in which the loop was a quarter of a round ahead, and had nothing to do.
         rebase_wait_s: Its wait for all later rebases, and during them.
         other_wait_s: Its wait while no job was running.
-        outer_step_s: After how long the model had the result of the outer step.
         publishing_s: After how long the update was published, and the model had the new merged weights.
     """
 
     publishing_wait_s: float = 0.0
+    stall_s: float = 0.0
     rebase_wait_s: float = 0.0
     other_wait_s: float = 0.0
     num_rebases: int = 0
     bus_bytes: int = 0
-    outer_step_s: float = math.nan
     publishing_s: float = math.nan
 
 
@@ -120,13 +120,16 @@ class SimulatedTrainer(Trainer):
 
     def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
         self._hook = hook
-        on_outer_step = hook._on_outer_step
+        requests = self.learner.loss_requests
+        wait = requests.wait
 
-        def time_outer_step(*args: Any) -> None:
-            on_outer_step(*args)
-            self.rounds[-1].outer_step_s = time.perf_counter() - self._round_start_s
+        def time_stall(job: Future[Any]) -> None:
+            start_s = time.perf_counter()
+            wait(job)
+            if hook.is_publishing:
+                self.rounds[-1].stall_s += time.perf_counter() - start_s
 
-        hook._on_outer_step = time_outer_step  # type: ignore[method-assign, assignment]
+        requests.wait = time_stall  # type: ignore[method-assign]
         super().run(hook, save_position)
 
     def compute_loss(self, theta: Vector) -> float:
@@ -259,9 +262,11 @@ def estimate_rebase_wait_s(rounds: list[Round]) -> float:
     return sum(round.rebase_wait_s for round in rounds) / num_rebases if num_rebases else math.inf
 
 
-def estimate_waiting_share(rounds: list[Round], training_s: float) -> float:
+def estimate_waiting_share(rounds: list[Round], training_s: float, *, with_stall: bool = True) -> float:
     """Return the part of the time that the card waits, if the steps of a round take `training_s`."""
     wait_s = mean(round.publishing_wait_s + round.other_wait_s for round in rounds)
+    if not with_stall:
+        wait_s -= mean(round.stall_s for round in rounds)
     wait_s += NUM_REBASES * estimate_rebase_wait_s(rounds)
     return 1 - training_s / (training_s + wait_s)
 
@@ -276,13 +281,15 @@ def report_host_waits(report: Report) -> None:
     def record_mean(name: str, field: str, unit: str) -> None:
         report.record(name, mean(getattr(round, field) for round in rounds), unit, note=note)
 
-    record_mean("outer_step", "outer_step_s", "s")
     record_mean("publishing", "publishing_s", "s")
     record_mean("rebases", "num_rebases", "per round, after publishing")
     record_mean("bus", "bus_bytes", "bytes per round")
     record_mean("wait.publishing", "publishing_wait_s", "estimated s per round")
+    record_mean("wait.publishing.stall", "stall_s", "estimated s per round")
     report.record("wait.rebase", estimate_rebase_wait_s(rounds), "estimated s per rebase", note=note)
     record_mean("wait.other", "other_wait_s", "estimated s per round")
     share = estimate_waiting_share(rounds, inner_steps * STEP_S)
     share_note = f"{note}; with {NUM_REBASES} rebases per round, and a bus of {BUS_BYTES_PER_S / 1e9:g} GB/s"
     report.at_most("wait.share", share, "estimated fraction", target=MAX_WAITING_SHARE, note=share_note)
+    share = estimate_waiting_share(rounds, inner_steps * STEP_S, with_stall=False)
+    report.record("wait.share.without_stall", share, "estimated fraction", note=share_note)

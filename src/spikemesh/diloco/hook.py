@@ -15,7 +15,6 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import nullcontext
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +23,7 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import EndedRound, Learner
-    from spikemesh.diloco.outer.result import RoundResult, StepReport
+    from spikemesh.diloco.outer.result import StepReport
     from spikemesh.diloco.rounds.worker import Worker
 
 
@@ -84,9 +83,6 @@ class StepHook:
     Args:
         start_job: Starts a job and returns its future. It may use another thread only if the learner works on a copy
             of the weights.
-        applies_outer_step_early: Whether the model gets the result of a round before the update is checked, saved and
-            published, so that the loop can train further ahead. The jobs must run in another thread. If publishing
-            then fails, the model has lost a part of its own progress.
 
     Attributes:
         job: The running job, if any.
@@ -101,15 +97,11 @@ class StepHook:
             hook.after_step(report)
     """
 
-    def __init__(
-        self, learner: Learner, worker: Worker, start_job: StartJob = run_now, *, applies_outer_step_early: bool = False
-    ) -> None:
+    def __init__(self, learner: Learner, worker: Worker, start_job: StartJob = run_now) -> None:
         self._learner = learner
         self._worker = worker
         self._rounds = worker.rounds
         self._start_job = start_job
-        self._applies_outer_step_early = applies_outer_step_early
-        self._max_lag_steps = 0  # How many steps the loop may take during the current publishing.
         self._rebase_timer = _RebaseTimer(learner)
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._has_started = False
@@ -143,7 +135,7 @@ class StepHook:
         """Whether the round is complete, or is well under way while the previous one is still being published."""
         learner = self._learner
         if self.is_publishing:
-            return learner.round_steps >= self._max_lag_steps
+            return learner.round_steps >= learner.round_length.max_lag_steps
         return learner.is_round_over
 
     # --- In the loop's thread
@@ -212,7 +204,6 @@ class StepHook:
         self._estimate.num_workers = participation.num_workers
         ended = self._learner.end_round(participation, is_guest=self._rounds.is_guest)
         self.is_publishing = True
-        self._max_lag_steps = self._learner.round_length.max_lag_steps
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
 
@@ -258,7 +249,7 @@ class StepHook:
         rounds = self._rounds
         start_s = time.monotonic()
         try:
-            result = learner.compute_update(ended, rounds.records, self._on_outer_step)
+            result = learner.compute_update(ended, rounds.records)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
@@ -275,20 +266,6 @@ class StepHook:
         outcome = await self._start_round()
         learner.round_length.record_publishing(time.monotonic() - start_s - self._waited_s)
         return outcome
-
-    def _on_outer_step(self, result: RoundResult) -> None:
-        """If that is wanted, wait until the loop has given the model the result of the outer step."""
-        if not self._applies_outer_step_early:
-            return
-        learner = self._learner
-
-        def update_model() -> None:
-            learner.update_model()
-            self._max_lag_steps = learner.round_length.max_publishing_steps
-
-        # The update comes back with the rebase after publishing, but that of a guest only later, in a pool.
-        with nullcontext() if self._rounds.is_guest else learner.anticipate(result):
-            learner.loss_requests.run(update_model)
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         """Rebase onto the latest merged weights. With `discard_changes` or after a rollback, drop local progress."""

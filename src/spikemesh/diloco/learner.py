@@ -7,8 +7,8 @@ The outer optimizer, which compresses the changes, works in one of two places:
 
 - **On the model itself.** That needs no second copy of the weights, but the training loop has to wait for it.
 - **On a `Mirror`,** which is a float32 copy. The work can then run in a background thread while the loop trains on.
-  The model gets the mirror's changes only at the end of a job, or within `anticipate`. It therefore never lacks the
-  changes that are on their way into the merged weights.
+  The model and the mirror exchange their changes only between two jobs. The model therefore never lacks the changes
+  that are on their way into the merged weights.
 
 Only the loop's thread ever touches the model.
 
@@ -18,8 +18,6 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -145,7 +143,7 @@ class Learner:
         self._is_reset_due = False
         self._is_updating_model = False
 
-    # --- In the loop's thread. Only the first four may be used while a job runs, unless it asks for one.
+    # --- In the loop's thread. Only the first four may be used while a job runs.
 
     def count_step(self, num_tokens: int) -> None:
         self.step += 1
@@ -246,18 +244,12 @@ class Learner:
 
     # --- In jobs
 
-    def compute_update(
-        self,
-        ended: EndedRound,
-        records: RecordSet | None = None,
-        on_outer_step: Callable[[RoundResult], None] = lambda _: None,
-    ) -> RoundResult:
+    def compute_update(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
         """Compress a round's changes.
 
         Args:
             ended: The result of `end_round`.
             records: The records that make up the merged weights. Only the drift correction needs them.
-            on_outer_step: Receives the update as soon as it exists, before its loss is checked.
 
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
@@ -274,29 +266,12 @@ class Learner:
             num_tokens=ended.num_tokens,
             buffers=ended.summary.buffers,
         )
-        on_outer_step(result)
         if self.can_evaluate:
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if correction is not None:
             result = correction.record_update(result)
         self.model.note_update(result, ended.step)
         return replace(result, step=ended.step)
-
-    @contextmanager
-    def anticipate(self, result: RoundResult) -> Iterator[None]:
-        """Within a `with` block, let `update_model` give the model its weights as if `result` were merged already.
-
-        The outer step has taken the update out of the mirror, and only the rebase after publishing brings it back. The
-        model gets it in advance, so the next `update_model` after the block takes it away again.
-        """
-        self._shift_model(result, sign=1)
-        yield
-        self._shift_model(result, sign=-1)
-
-    def _shift_model(self, result: RoundResult, *, sign: int) -> None:
-        assert self.mirror is not None
-        for span, indices, changes in self.outer.iter_weighted_changes(result):
-            self.mirror.shift_model(span.start + indices, sign * changes)
 
     def get_state_after(self, ended: EndedRound) -> Tensors:
         """After `compute_update`, return the state from which training continues if the update is published."""

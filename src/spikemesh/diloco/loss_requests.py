@@ -2,7 +2,6 @@
 
 The thread that publishes a round needs losses to check its update, and the sealer of an attached model needs losses and
 gradients to screen its guests' updates. Such a thread calls `ask` or `run`, and blocks until the loop calls `answer`.
-A job can also have the outer step's result brought into the model in this way.
 """
 
 from __future__ import annotations

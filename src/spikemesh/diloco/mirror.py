@@ -7,7 +7,7 @@ rebase does not depend on them. Each direction thus moves the weights once, and 
 The part of a change that is too small for a bf16 or fp16 parameter remains in the mirror, where it adds up with later
 changes.
 
-Shape letters: A is the number of trainable parameters, without pruned weights, and K a smaller number.
+Shape letters: A is the number of trainable parameters, without pruned weights.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
-import numpy.typing as npt
 
 from spikemesh.diloco.outer.step import Floats
 from spikemesh.utils.coordinates import Vector, iter_tiles
@@ -80,21 +79,13 @@ class Mirror:
         return self._values[span]
 
     def __setitem__(self, span: slice, values: Floats, /) -> None:
-        self._begin_change()
-        self._changes[span] += values - self._values[span]
-        self._values[span] = values
-
-    def shift_model(self, indices: npt.NDArray[np.integer], changes: Floats) -> None:
-        """Make `update_model` add `changes` [K] at the distinct `indices` [K]. The copy keeps its values."""
-        self._begin_change()
-        self._changes[indices] += changes
-
-    def _begin_change(self) -> None:
         if not self._has_changes:
             self._changes.fill(0)  # In `update_model`, the training loop would have to wait for this.
         self._is_update_due = True
+        self._changes[span] += values - self._values[span]
+        self._values[span] = values
 
-    # --- In the loop's thread, while no job uses the copy
+    # --- In the loop's thread, between two jobs
 
     def update_model(self) -> None:
         """Add the changes to the copy since the last call to the model."""

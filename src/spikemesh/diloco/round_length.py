@@ -19,9 +19,6 @@ The outer step overshoots on purpose, by its momentum, and relies on the next ro
 therefore reach the model early in that round.
 """
 
-MAX_PUBLISHING_LAG = 0.75
-"""The same if the model has the outer step's result already. The rest of the round is left for rebases."""
-
 MAX_AUTO_STEPS = 500
 """The round length of DiLoCo (Douillard et al. 2023). Longer rounds cost loss."""
 
@@ -56,11 +53,6 @@ class RoundLength:
     def max_lag_steps(self) -> int:
         """How many steps the loop may take while the previous round is being published."""
         return int(MAX_LAG * self.num_steps)
-
-    @property
-    def max_publishing_steps(self) -> int:
-        """The same if the model has the outer step's result already."""
-        return int(MAX_PUBLISHING_LAG * self.num_steps)
 
     @property
     def publishing_s(self) -> float:

@@ -212,8 +212,7 @@ async def run_loop(
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
     learner = trainer.learner
     jobs = JobThread(make_low_priority_thread(niceness))
-    in_background = learner.mirror is not None
-    hook = StepHook(learner, worker, jobs.start if in_background else run_now, applies_outer_step_early=in_background)
+    hook = StepHook(learner, worker, run_now if learner.mirror is None else jobs.start)
     try:
         await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
     except BaseException:

@@ -1,7 +1,7 @@
 """The trainer with jobs in the background, against the same trainer with jobs in the loop's thread.
 
 The gradients are noise that depends only on the step. Late results of jobs then change nothing but rounding, so any
-lost, repeated or misplaced step shows. Each outer step is held until the loop has run as far ahead as it may.
+lost, repeated or misplaced step shows. Each publishing job is held until the loop has run as far ahead as it may.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ from tests.swarm.node.cluster import USER_PAUSE
 
 CONFIG = TrainConfig(inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001, warmup_steps=2).with_num_updates(3)
 LAG_STEPS = 2
-PUBLISHING_STEPS = 6
 LOOP_THREAD = "the loop"
 DEVICE_METHODS = {
     DeviceWeights: ("read_into", "write", "add", "stash"),
@@ -184,30 +183,12 @@ def test_background_trains_and_measures_like_the_foreground(make_session: MakeSe
     assert len(set(our_losses)) == CONFIG.num_updates and our_losses == pytest.approx(their_losses, abs=1e-5)
 
 
-def test_loop_waits_for_the_outer_step_at_a_quarter_of_a_round_and_for_publishing_at_three(
-    make_session: MakeSession, initial_weights: Floats
-) -> None:
-    """The state is saved, and the update published, only once the loop has trained all the steps that it may."""
-    sessions = make_session(), make_session(in_background=False)
-    weights = []
-    published = []
-    for session in sessions:
-
-        def hold_saving(session: Session = session) -> None:
-            learner = session.trainer.learner
-            session.hold(
-                session.worker.rounds, "save_next_state", lambda: learner.step >= CONFIG.inner_steps + PUBLISHING_STEPS
-            )
-
-        def look(session: Session = session) -> None:
-            weights.append(ParameterVector(session.trainer.model)[:])
-            published.append(len(session.node.ledger.records))
-
-        session.actions = {0: hold_saving} | {CONFIG.inner_steps + lag: look for lag in (LAG_STEPS, PUBLISHING_STEPS)}
-        session.run()
-    assert published == [0, 1, 1, 1]
-    np.testing.assert_allclose(weights[:2], weights[2:], atol=1e-6)
-    assert_same_training(*sessions, initial_weights)
+def test_loop_waits_once_it_is_a_quarter_of_a_round_ahead(make_session: MakeSession) -> None:
+    session = make_session()
+    published: list[int] = []
+    session.actions[CONFIG.inner_steps + LAG_STEPS] = lambda: published.append(len(session.node.ledger.records))
+    session.run()
+    assert published == [1]
 
 
 def test_slow_rebase_does_not_start_just_before_the_end_of_a_round(make_session: MakeSession) -> None:

@@ -11,7 +11,7 @@ These two are also the *self-check*, which withholds an update that is not finit
 Every operation works on one *tile* (a contiguous slice) of the parameters at a time, and the merged weights of a node
 are kept in a temporary file. The optimizer's own memory then does not grow with the model.
 
-Shape letters: A is the number of trainable parameters, and K the number of sent values in a tile.
+Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
@@ -44,7 +44,6 @@ from spikemesh.swarm.codec import (
     open_delta,
 )
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles
-from spikemesh.utils.coordinates.chunks import Integers
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -273,12 +272,8 @@ class OuterOptimizer:
             UpdateWithheld: If the update is clearly harmful. Call `reset` afterward.
         """
         before = evaluate(self.merged)
-        updated = FileVector(self.num_coordinates, self._scratch_folder)
-        for span, indices, changes in self.iter_weighted_changes(result):
-            tile = self.merged[span].copy()
-            tile[indices] += changes
-            updated[span] = tile
-        after = evaluate(updated.values)
+        updated = self._add_to_merged(result)
+        after = evaluate(updated)
         if before is None or after is None:
             return None
         if not math.isfinite(before):
@@ -291,13 +286,17 @@ class OuterOptimizer:
             )
         return after - before
 
-    def iter_weighted_changes(self, result: RoundResult) -> Iterator[tuple[slice, Integers, Floats]]:
-        """Yield each tile's slice, the indices [K] within it that `result` changes, and what merging adds there [K]."""
+    def _add_to_merged(self, result: RoundResult) -> Floats:
+        """Return the merged weights [A] plus the weighted update, in a temporary file."""
+        updated = FileVector(self.num_coordinates, self._scratch_folder)
         delta = open_delta(result.delta, num_coordinates=self.num_coordinates, max_buffer_bytes=len(result.delta))
         factor = np.float32(result.weight / WEIGHT_ONE)
         for span in iter_tiles(self.num_coordinates):
             sent = delta.get_tile(span).unpack()
-            yield span, sent.indices, sent.dequantize(self.fixed_point_exponent) * factor
+            tile = self.merged[span].copy()
+            tile[sent.indices] += sent.dequantize(self.fixed_point_exponent) * factor
+            updated[span] = tile
+        return updated.values
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the local update and the counters. The node stores the merged weights.
