@@ -197,6 +197,7 @@ PHRASES = {
     "compute nothing reach {} % and {} %": ("edge.bandwidth:scattered.{w_in,w_out}", "%"),
     "of prose in {} minutes": ("billion.swarm:minutes", ".0f"),
     "held-out text fell from {} to {} bpb": ("ten_billion.model:loss.{before,after}", ".2f"),
+    "#waiting-for-the-host) {} % of the time": ("gpu_step.host:wait.share", ".1%"),
     "blocked for {} s per round": ("attach.overhead:blocked_per_round", ".1f"),
     "needs {} bytes of extra memory": ("attach.overhead:memory.extra.loop.per_parameter", ".0f"),
     "withholds {} honest updates": ("membership.poison:honest.withheld", ".0f"),
@@ -246,6 +247,15 @@ GPU_PHRASES = {
     "| 924 | {} |": ("gpu_step.step:1b.fast_weights.shuffles", ".0f"),
     "| 19,244 | {} |": ("gpu_step.step:1b.fused.speed", ",.0f"),
     "| 1,794 | {} |": ("gpu_step.step:10b.fused.speed", ",.0f"),
+    "and the model rebased (s) | {} |": ("gpu_step.host:publishing", ".1f"),
+    "rebases that the host finishes | {} |": ("gpu_step.host:rebases", ".1f"),
+    "Traffic on the bus (GB) | {} |": ("gpu_step.host:bus", "GB"),
+    "and during publishing (s) | {} |": ("gpu_step.host:wait.publishing", ".2f"),
+    "until publishing ends (s) | {} |": ("gpu_step.host:wait.publishing.stall", ".2f"),
+    "The same without that stall (%) | {} |": ("gpu_step.host:wait.share.without_stall", ".1%"),
+    "each further rebase (s) | {} |": ("gpu_step.host:wait.rebase", ".2f"),
+    "while no job runs (s) | {} |": ("gpu_step.host:wait.other", ".2f"),
+    "with four further rebases (%) | {} |": ("gpu_step.host:wait.share", ".1%"),
 }
 
 # These rows quote models that only an earlier commit can train.
@@ -261,6 +271,7 @@ MISSED_TARGETS = (
     "public_run.many_guests:used_in_last_quarter",
     "edge.bandwidth:1b.share",
     f"{SECTORS}.copy_head.{{sum_votes,sum_votes_backward}}",
+    "gpu_step.host:wait.share",
     "ten_billion.1b:file.int4",
     "swarm_scaling.{targets,processes}:top1_64.cost",
     "swarm_quality:seed0.{wall_seconds,gain}",

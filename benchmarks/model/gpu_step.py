@@ -4,7 +4,7 @@ The benchmark has two parts, and saves each as its own result file:
 
     step    The trainer's own step on torch's `meta` device, with the settings that it would choose on a T4. Its
             Triton kernels are compiled and then executed in an emulator. The baseline is GPT-2 with 124 M parameters.
-    host    How long the training loop waits for the host. Run it on an otherwise idle machine.
+    host    How long a simulated fast card waits for the real host. It takes three minutes on an idle machine.
 
 `support/gpu_counter.py` and `support/kernel_counts.py` have the rules of counting, and `support/gpu_speed.py` has the
 assumed rates. No figure comes from a real GPU. With `--books`, `step` also learns each preset's tokenizer, downloads
