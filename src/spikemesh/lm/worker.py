@@ -144,7 +144,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     thread = training.get_or_make_thread()
     plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
     # A GPU would stand idle whenever the thread that launches its kernels had to yield to another program. On a CPU,
-    # the thread must be a new one, because torch's worker threads keep the priority with which they were started.
+    # the thread must be new, because the threads that torch has started from the old one keep their priority.
     if plan.device == "cpu":
         thread = make_low_priority_thread(training.config.nice)
     thread.submit(check_device, model_config, train_config, plan).result()
