@@ -304,9 +304,10 @@ def require_device(name: str) -> None:
     """Raise `SpikemeshError` unless torch can compute on the device "cpu", "cuda" or "mps"."""
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
-        raise SpikemeshError(
-            f"torch {torch.__version__} found no usable {kind} GPU.", hint="Train on the CPU (--device cpu)."
-        )
+        hint = "Train on the CPU (--device cpu)."
+        if name == "cuda" and torch.version.cuda is None:
+            hint = "Install a build of torch that has CUDA, or train on the CPU (--device cpu)."
+        raise SpikemeshError(f"torch {torch.__version__} found no usable {kind} GPU.", hint=hint)
 
 
 @cache
