@@ -221,6 +221,22 @@ def test_gpu_whose_triton_fails_is_measured_without_it_and_the_report_is_always_
     assert not Path(requests[0].folder).exists()
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_termination_prints_the_report_and_deletes_the_folder(
+    number: signal.Signals, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def terminate(*_: object) -> None:
+        assert signal.getsignal(number) is not signal.SIG_DFL  # That would end pytest.
+        signal.raise_signal(number)
+
+    signal.signal(number, signal.SIG_DFL)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(bench, "run_in_process", terminate)
+    code, out, _ = run("doctor", "--bench", "--json")
+    assert code == 130 and "interrupted" in json.loads(out)
+    assert not [*tmp_path.glob("spikemesh-bench-*")]
+
+
 @pytest.mark.long
 def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "child.py"
@@ -244,11 +260,13 @@ def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkey
 
 def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "HOME", "/Users/Ada Lovelace")
+    monkeypatch.setenv("TMPDIR", "/mnt/My Secret (2)/tmp")
+    monkeypatch.setattr("sys.prefix", "/opt/Top Secret/venv")
     monkeypatch.setattr(getpass, "getuser", lambda: "ada")
     monkeypatch.setattr(socket, "gethostname", lambda: "ada-engine.example.org")
     text = anonymize(
-        'File "/Users/Ada Lovelace/secret/kernel.py", line 3; -I/mnt/ada/include /srv/secret/cache_ada '
-        "on ada-engine.example.org (ada@ada-engine)"
+        'File "/Users/Ada Lovelace/secret/kernel.py", line 3; -I/mnt/secret/include /srv/secret/cache_ada '
+        "on ada-engine.example.org (ada@ada-engine) in /mnt/My Secret (2)/tmp/run and /opt/Top Secret/venv/lib/a.so"
     )
     assert "kernel.py" in text
     assert not [word for word in ("ada", "lovelace", "secret", "engine", "example") if word in text.lower()]

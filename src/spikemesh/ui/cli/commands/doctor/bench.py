@@ -25,6 +25,7 @@ from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import get_temp_folder
 from spikemesh.utils.hardware import detect_hardware
 from spikemesh.utils.progress import Progress
+from spikemesh.utils.system import treat_termination_as_interrupt
 from spikemesh.utils.units import format_bytes
 
 
@@ -34,6 +35,7 @@ def run_benchmark(options: Options, *, as_json: bool) -> None:
     if options.preset is not None:
         with usage_errors("--preset"):
             load_preset(options.preset)
+    treat_termination_as_interrupt()  # The temporary folder, which can hold gigabytes, is then deleted.
     with os_errors("making a temporary folder (set TMPDIR to use another one) in", get_temp_folder()):
         temporary = tempfile.TemporaryDirectory(prefix="spikemesh-bench-", dir=get_temp_folder())
     report = Report()
@@ -50,7 +52,8 @@ def run_benchmark(options: Options, *, as_json: bool) -> None:
         else:
             print(f"Please paste this report into an issue:\n\n{report.to_markdown()}", flush=True)
     if report.num_errors:
-        raise SpikemeshError("a part of the benchmark failed.", hint="Please report the output above.")
+        hint = "Follow the advice in the report. If it has none, or that does not help, please paste it into an issue."
+        raise SpikemeshError("a part of the benchmark failed.", hint=hint)
 
 
 def _run_parts(setup: Request, report: Report, progress: Progress) -> None:

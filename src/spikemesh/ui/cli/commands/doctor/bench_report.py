@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import re
 import socket
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -12,9 +13,10 @@ from typing import Any, Literal
 import msgspec
 
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.files.scratch import get_temp_folder
 
-_FOLDERS = re.compile(r"""(?<![\w/])[~.]*/[^\s'"(),]*/""")
-"""Matches an absolute path up to its last slash."""
+_FOLDERS = re.compile(r"""(?:(?<![\w/])|(?<=-[IL]))[~.]*/[^\s'"(),]*/""")
+"""Matches an absolute path up to its last slash, also in a compiler's options `-I` and `-L`."""
 
 
 class Row(msgspec.Struct, frozen=True, tag=True):
@@ -39,7 +41,7 @@ class Report:
         self._rows: list[Row] = []
 
     def add(self, row: Row) -> None:
-        text = escape_name(anonymize(" ".join(row.text.split())))
+        text = escape_name(" ".join(anonymize(row.text).split()))
         row = msgspec.structs.replace(row, text=text)
         if row.kind != "warning" or row not in self._rows:  # Each process may log the same warning.
             self._rows.append(row)
@@ -69,9 +71,13 @@ class Report:
 
 def anonymize(text: str) -> str:
     """Remove the folders from paths, and replace the names of the user and the host. Error messages have all three."""
+    # A pattern cannot tell where a path with spaces ends, so the folders that are likely to occur are replaced first.
+    package_folder = Path(__file__).parents[4]
+    folders = [get_temp_folder().absolute(), Path(sys.prefix), package_folder]
     with suppress(RuntimeError):  # A container may have no home folder.
-        if Path.home().name:  # It is replaced first, because it may contain spaces.
-            text = text.replace(str(Path.home()), "~")
+        folders.append(Path.home())
+    for folder in sorted((str(folder) for folder in folders if folder.name), key=len, reverse=True):
+        text = text.replace(folder, "/...")
     text = _FOLDERS.sub(".../", text)
 
     host = socket.gethostname()
