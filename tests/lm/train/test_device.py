@@ -96,6 +96,34 @@ def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
     assert slow.plan("25m", device="mps").device == "mps"
 
 
+def test_auto_does_not_take_an_apple_gpu_for_8_bit_moments() -> None:
+    assert Machine(gpu="mps", host_gb=64, gpu_gb=48).plan("10b").device == "cpu"
+
+
+@pytest.mark.parametrize("name", ["auto", "mps"])
+def test_sealer_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It plans its screening in another thread, when the first guest submits an update."""
+    config, train_config, _ = load_preset("25m")
+    used_devices = []
+
+    def make_ones(size: int, device: str) -> torch.Tensor:
+        used_devices.append(device)
+        return torch.full([size], 1.0)
+
+    monkeypatch.setattr(torch, "ones", make_ones)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    monkeypatch.setattr(device, "_is_mps_faster", lambda *_: True)
+    monkeypatch.setattr(device, "available_memory_bytes", lambda: 10**11)
+    device._can_compute.cache_clear()
+    try:
+        assert device.select_device(name, config, train_config) == "mps"
+        assert plan_screening(config, train_config, device=name, precision="auto", is_training=True).device == "cpu"
+    finally:
+        device._can_compute.cache_clear()
+    assert used_devices == ["mps"]
+
+
 @pytest.mark.parametrize(("mps_s", "expected"), [(0.0, True), (math.inf, False), (None, False)])
 def test_the_apple_gpu_is_timed_against_the_cpu(
     mps_s: float | None, expected: bool, monkeypatch: pytest.MonkeyPatch

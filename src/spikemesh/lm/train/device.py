@@ -295,6 +295,8 @@ def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> 
         return "cpu"
     if _has_device("cuda"):
         return "cuda"
+    if train_config.moment_bits == 8:  # bitsandbytes has no 8-bit optimizer for MPS.
+        return "cpu"
     if _has_device("mps") and _is_mps_faster(config, min(train_config.batch_size, MAX_TIMED_SEQUENCES)):
         return "mps"
     return "cpu"
@@ -364,8 +366,12 @@ def _has_device(name: str) -> bool:
     return is_available and _can_compute(name)
 
 
+@cache
 def _can_compute(device: str) -> bool:
-    """Try one operation. A GPU can be available although this build of torch has no kernels for it."""
+    """Try one operation. A GPU can be available although this build of torch has no kernels for it.
+
+    It is tried once per process, because a sealer asks again while it trains, and two threads cannot use an Apple GPU.
+    """
     try:
         return bool(torch.ones(2, device=device).sum() == 2)
     except RuntimeError as error:
