@@ -9,7 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from spikemesh.diloco.attached.training import AttachedTraining
 from spikemesh.diloco.drift_correction import DriftCorrection
+from spikemesh.diloco.outer.disagreement import Drift
+from spikemesh.diloco.outer.file_vector import FileVector
+from spikemesh.run.capacity import STATE_COPIES
 from tests.diloco.outer.test_optimizer import get_live, make_noise, make_optimizer, move
 from tests.swarm.crdt.builders import ADA, BO, FOUNDER, START, apply, make_pool
 
@@ -33,3 +37,27 @@ def test_guest_whose_updates_are_in_no_pool_yet_disagrees_only_if_its_data_diffe
         correction.correct_local_update(records)
         result = correction.record_update(outer.compute_update(2))
     assert result.disagrees == is_different
+
+
+def test_temporary_files_fit_in_the_disk_space_that_attach_plans(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The most files exist while a worker that cancels its drift checks an update."""
+    vectors: list[FileVector] = []
+    create = FileVector.__init__
+
+    def create_and_count(vector: FileVector, size: int, folder: Path | None) -> None:
+        create(vector, size, folder)
+        vectors.append(vector)
+
+    monkeypatch.setattr(FileVector, "__init__", create_and_count)
+    outer = make_optimizer()
+    drift = Drift(outer, tmp_path)
+    move(outer, make_noise(0))
+    result = outer.compute_update(2)
+    outer.check_loss(result, lambda _: 1.0)
+    drift.record_update(result)
+    num_bytes = sum(vector.values.nbytes for vector in vectors)
+
+    description: Any = SimpleNamespace(tensors=[SimpleNamespace(num_coordinates=outer.num_coordinates)])
+    assert 0 < num_bytes <= STATE_COPIES * AttachedTraining(description, "auto", None).state_bytes

@@ -15,15 +15,18 @@ from spikemesh.diloco.attached.screening import AttachedScreener
 from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.learner import Learner
-from spikemesh.diloco.outer.disagreement import DRIFT_BYTES
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
+from spikemesh.run.capacity import STATE_COPIES, WEIGHT_BYTES
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Genesis
 
 STOP_POLL_S = 0.05
+
+TEMPORARY_COPIES = 3
+"""The drift correction keeps two vectors as large as the weights on disk, and the self-check writes a third."""
 
 
 class Service(NamedTuple):
@@ -59,8 +62,9 @@ class AttachedTraining:
 
     @property
     def state_bytes(self) -> int:
-        """No training state is saved, but drift correction may keep one float32 per parameter on disk."""
-        return DRIFT_BYTES * sum(spec.num_coordinates for spec in self.description.tensors)
+        """No training state is saved. The temporary files take the space that a node plans for its saved states."""
+        num_parameters = sum(spec.num_coordinates for spec in self.description.tensors)
+        return TEMPORARY_COPIES * WEIGHT_BYTES * num_parameters // STATE_COPIES
 
     def accept_run(self, genesis: Genesis) -> AttachedTraining:
         self.description.check_matches(genesis)

@@ -37,8 +37,6 @@ DRIFT_RATE = 0.3
 """The step size with which the drift follows each round's difference."""
 MAX_SAMPLED_CHUNKS = 16
 """The agreement is measured on this many evenly spaced chunks, each of 65,536 consecutive parameters."""
-DRIFT_BYTES = 4
-"""The disk space of the drift, per parameter."""
 
 
 class AgreementMeter:
