@@ -56,3 +56,10 @@ def test_model_and_copy_end_with_the_sum_of_all_changes(kind: str, dtype: torch.
     mirror.read_model()
     assert np.array_equal(mirror[:], expected)
     assert np.abs(weight.float().numpy() - expected).max() <= torch.finfo(dtype).eps / 2
+
+
+def test_change_in_place_is_refused_instead_of_being_lost() -> None:
+    mirror = Mirror(DeviceWeights(nn.Linear(SIZE, 1, bias=False)), np.zeros(SIZE, np.float32))
+    with pytest.raises(ValueError, match="read-only"):
+        mirror[:] += 1
+    assert not mirror[:].any()

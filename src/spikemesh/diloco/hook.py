@@ -258,7 +258,6 @@ class StepHook:
             rounds.save_next_state(learner.get_state_after(ended))
             await self._worker.call(rounds.publish(result))
             del result
-        del ended  # Its copy of the inner optimizer's state would otherwise be kept during a pause.
         await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 
         if rounds.is_stopping and learner.round_steps == 0:  # There is nothing new to save.

@@ -76,7 +76,9 @@ class Mirror:
     # --- In jobs
 
     def __getitem__(self, span: slice, /) -> Floats:
-        return self._values[span]
+        values = self._values[span]
+        values.flags.writeable = False  # A change in place would bypass `_changes`, and never reach the model.
+        return values
 
     def __setitem__(self, span: slice, values: Floats, /) -> None:
         if not self._has_changes:

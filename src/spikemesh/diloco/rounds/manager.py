@@ -55,8 +55,8 @@ COPY_CHECK_UPDATES = 1024
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, two pickups of new merged weights are one second apart for every this many parameters.
 
-Each pickup (a *rebase*) reads the sum of all updates twice. In a large swarm, doing so after every update would leave
-no time for training.
+Each pickup (a *rebase*) reads the sum of all updates and rewrites all weights. In a large swarm, doing so after every
+update would leave no time for training.
 """
 
 
