@@ -42,7 +42,7 @@ def test_guest_whose_updates_are_in_no_pool_yet_disagrees_only_if_its_data_diffe
 def test_temporary_files_fit_in_the_disk_space_that_attach_plans(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The most files exist while a worker that cancels its drift checks an update."""
+    """A worker that cancels its drift has the most files."""
     vectors: list[FileVector] = []
     create = FileVector.__init__
 

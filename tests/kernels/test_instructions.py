@@ -47,6 +47,8 @@ MEASURED: dict[str, tuple[float, float]] = {
     "quantize": (39.907, 116),
     "scan": (8.503, 32.000),
     "select_largest": (9.843, 16.744),
+    "measure_magnitudes": (8.063, 9.314),
+    "encode_and_decode_sums": (23.131, 27.131),
 }
 """Instructions per unit of work as (AVX2, generic), measured with GCC 12.2. The units are:
 
@@ -55,7 +57,7 @@ MEASURED: dict[str, tuple[float, float]] = {
 - copy_head: one token, with a full window and a vocabulary of 1,024
 - runtime: one token, with a vocabulary of 1,024, 128 channels, 512 gated hidden neurons, 8 groups, one fast-weight
   head and the copy head
-- select_largest: one value
+- measure_magnitudes, select_largest, encode_and_decode_sums: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input
 """

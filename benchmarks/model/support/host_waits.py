@@ -109,6 +109,10 @@ class SimulatedTrainer(Trainer):
         plan = DevicePlan(device="meta", micro_batch=preset.train.batch_size)
         super().__init__(*preset, theta, text, seed=0, held_out=text, plan=plan, scratch_folder=folder)
         self._accumulator.backward = self._compute_gradient  # type: ignore[method-assign, assignment]
+        # The card's noise is equally large in all tensors. Top-k would pick only those with a small learning rate, and
+        # an update that touches few chunks is merged faster than a real one.
+        outer = self.learner.outer
+        outer.lr_multipliers = [multiplier._replace(factor=1.0) for multiplier in outer.lr_multipliers]
         self._card = card
         self._receive_update = receive_update
         self._step_s = step_s

@@ -249,20 +249,22 @@ class StepHook:
         rounds = self._rounds
         start_s = time.monotonic()
         try:
-            result = learner.compute_update(ended, rounds.records)
+            # The state is saved first, so that a crash never leaves a published update without its state.
+            result = learner.compute_update_and_save(ended, rounds.records, rounds.save_next_state)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            # The state is saved first, so that a crash never leaves a published update without its state.
-            rounds.save_next_state(learner.get_state_after(ended))
             await self._worker.call(rounds.publish(result))
             del result
         await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 
+        deleting = self._worker.call(rounds.delete_old_states())
         if rounds.is_stopping and learner.round_steps == 0:  # There is nothing new to save.
+            await deleting
             return Outcome.STOP
-        outcome = await self._start_round()
+        # Deleting a large file can take a second, so the rebase does not wait for it.
+        _, outcome = await asyncio.gather(deleting, self._start_round())
         learner.round_length.record_publishing(time.monotonic() - start_s - self._waited_s)
         return outcome
 

@@ -1,7 +1,7 @@
 """The learner, which turns a model's local training into updates, and brings the merged weights into the model.
 
 `StepHook` decides when. At the end of a round it calls `end_round`, starts a *job* (work that may run in another
-thread) that calls `compute_update`, and calls `update_model` when that job is done.
+thread) that calls `compute_update_and_save`, and calls `update_model` when that job is done.
 
 The outer optimizer, which compresses the changes, works in one of two places:
 
@@ -18,16 +18,21 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
+import numpy.typing as npt
 
 from spikemesh.diloco.loss_requests import LossRequests
 from spikemesh.diloco.outer.optimizer import OuterOptimizer, State, check_state
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.swarm.codec import Tensors
+from spikemesh.swarm.codec import LazyTensor, Tensors
+from spikemesh.swarm.codec.tensors import iter_tensor_tiles
 from spikemesh.utils.coordinates import Vector
 
 if TYPE_CHECKING:
@@ -228,7 +233,7 @@ class Learner:
         return {**self.outer.state(), **self.model.state(copy=False), "learner.counters": counters}
 
     def load_state(self, state: State) -> None:
-        """Restore `state()` or `get_state_after(...)`, on top of the current merged weights.
+        """Restore `state()` or what `compute_update_and_save` has saved, on top of the current merged weights.
 
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
@@ -254,11 +259,14 @@ class Learner:
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
         """
-        correction = self.drift_correction
-        if correction is not None:
+        result = self._compress(ended, records)
+        return self._check_and_record(result, ended)
+
+    def _compress(self, ended: EndedRound, records: RecordSet | None) -> RoundResult:
+        if self.drift_correction is not None:
             assert records is not None
-            correction.correct_local_update(records)
-        result = self.outer.compute_update(
+            self.drift_correction.correct_local_update(records)
+        return self.outer.compute_update(
             ended.participation.num_workers,
             ended.participation.staleness,
             is_dense=ended.is_dense,
@@ -266,19 +274,46 @@ class Learner:
             num_tokens=ended.num_tokens,
             buffers=ended.summary.buffers,
         )
+
+    def _check_and_record(self, result: RoundResult, ended: EndedRound) -> RoundResult:
         if self.can_evaluate:
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
-        if correction is not None:
-            result = correction.record_update(result)
+        if self.drift_correction is not None:
+            result = self.drift_correction.record_update(result)
         self.model.note_update(result, ended.step)
         return replace(result, step=ended.step)
 
-    def get_state_after(self, ended: EndedRound) -> Tensors:
-        """After `compute_update`, return the state from which training continues if the update is published."""
-        if not self.saves_state:
-            return {}
-        counters = np.array([ended.step, 0, 0], np.int64)
-        return {**self.outer.state(), **ended.inner_state, "learner.counters": counters}
+    def compute_update_and_save(
+        self, ended: EndedRound, records: RecordSet, save: Callable[[Tensors], None]
+    ) -> RoundResult:
+        """Like `compute_update`, but also save the state from which training continues if the update is published.
+
+        Args:
+            save: Reads the tensors in order, and must keep nothing if reading one raises. It may get its own thread.
+        """
+        counters = {"learner.counters": np.array([ended.step, 0, 0], np.int64)}
+        if self.mirror is None or not self.saves_state:
+            result = self.compute_update(ended, records)
+            save({**ended.inner_state, **self.outer.state(), **counters} if self.saves_state else {})
+            return result
+
+        # With a mirror, the state is a copy, which another thread can write meanwhile. It writes the inner optimizer's
+        # part during the compression, and the outer optimizer's during the check. The counters complete the file.
+        compressed: Future[Tensors] = Future()
+        checked: Future[Tensors] = Future()
+        state = {**ended.inner_state, **_defer(self.outer.state(), compressed), **_defer(counters, checked)}
+        with ThreadPoolExecutor(1, thread_name_prefix="saving") as thread:
+            try:
+                saving = thread.submit(save, state)
+                result = self._compress(ended, records)
+                compressed.set_result(self.outer.state())
+                result = self._check_and_record(result, ended)
+                checked.set_result(counters)
+            finally:  # After an error, this makes `save` fail instead of waiting forever.
+                compressed.cancel()
+                checked.cancel()
+            saving.result()
+        return result
 
     def reset(self, theta: Vector) -> None:
         """Continue from the merged weights `theta` [A] like a worker that has just joined. Call `update_model` next."""
@@ -295,3 +330,12 @@ class Learner:
         if self.mirror is None or not self.can_evaluate:
             return self.measure_loss(theta)
         return self.loss_requests.ask(theta)
+
+
+def _defer(like: Tensors, values: Future[Tensors]) -> Tensors:
+    """Return tensors with the names, dtypes and shapes of `like`. Reading one waits for `values`."""
+
+    def wait_for_tiles(name: str) -> Iterable[npt.NDArray[np.generic]]:
+        return iter_tensor_tiles(values.result()[name])
+
+    return {name: LazyTensor(old.dtype, old.shape, partial(wait_for_tiles, name)) for name, old in like.items()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import tracemalloc
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from spikemesh.diloco.rounds.saved_state import open_state
 from spikemesh.errors import UpdateWithheld
 from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
 from spikemesh.swarm.codec.checksum import append_checksum
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch, write_file_atomic
 from tests.support.deltas import decode_delta
 
@@ -170,6 +171,33 @@ def test_loss_check_compares_merged_weights_with_and_without_the_update() -> Non
     loss_change = optimizer.check_loss(update, lambda theta: 1000 + float(theta[:].sum()))
     assert loss_change == pytest.approx(to_dense(update).sum() * update.weight / WEIGHT_ONE, rel=1e-4)
     assert get_live(optimizer).all(), "the check does not lose the unsent changes"
+
+
+def test_loss_check_can_read_any_slice_of_the_updated_weights() -> None:
+    size = 2 * CHUNK_COORDINATES + 10
+    rng = np.random.default_rng(0)
+    optimizer = make_optimizer(size=size)
+    optimizer.reset(rng.standard_normal(size, np.float32))
+    move(optimizer, 0.05 * rng.standard_normal(size))
+    update = optimizer.compute_update(4)
+    sent = decode_delta(update.delta, num_coordinates=size)
+    expected = optimizer.merged.copy()
+    expected[sent.indices] += sent.dequantize(-26) * np.float32(update.weight / WEIGHT_ONE)
+
+    evaluated: list[Vector] = []
+    optimizer.check_loss(update, evaluated.append)
+    bounds = [0, 7, CHUNK_COORDINATES, CHUNK_COORDINATES + 1, size - 3, size]
+    for start, stop in itertools.combinations_with_replacement(bounds, 2):
+        assert np.array_equal(evaluated[1][start:stop], expected[start:stop])
+
+
+def test_rebase_of_several_tiles_keeps_the_local_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(vector, "TILE_COORDINATES", 100)
+    optimizer = make_optimizer()
+    move(optimizer, make_noise(0))
+    optimizer.rebase(Computed(make_noise(1)))
+    assert np.array_equal(optimizer.merged, make_noise(1))
+    assert np.array_equal(get_live(optimizer), make_noise(1) + make_noise(0))
 
 
 def test_reset_makes_a_worker_like_a_new_one() -> None:

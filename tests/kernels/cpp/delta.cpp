@@ -65,6 +65,17 @@ struct Positions {
     }
 };
 
+Case measure(const Kernels& kernels) {
+    auto delta = std::make_shared<Delta>();
+    auto histogram = std::make_shared<Array<int64_t>>(kNumBins);
+    auto total = std::make_shared<double>();
+    return {[=] {
+                kernels.count_magnitudes(delta->values.data(), kCoordinates, histogram->data());
+                *total = kernels.sum_squares(delta->values.data(), kCoordinates);
+            },
+            kCoordinates, [=] { print("histogram", *histogram), print("total", total.get(), 1); }};
+}
+
 Case select(const Kernels& kernels) {
     auto delta = std::make_shared<Delta>();
     return {[=] {
@@ -132,14 +143,29 @@ Case accumulate(const Kernels& kernels) {
             kSent, [=] { print("sums", *after); }};
 }
 
+Case encode_and_decode_sums(const Kernels& kernels) {
+    auto sums = std::make_shared<Array<int64_t>>(kChunkSize);
+    auto decoded = std::make_shared<Array<int64_t>>(kChunkSize);
+    auto encoded = std::make_shared<Array<uint8_t>>(9 * kChunkSize);
+    Random random(4);
+    for (int64_t& sum : *sums) sum = random.chance(0.5f) ? static_cast<int64_t>(random.bits()) >> 24 : 0;
+    return {[=] {
+                const int64_t num_bytes = kernels.encode_sums(sums->data(), kChunkSize, encoded->data());
+                kernels.decode_sums(encoded->data(), num_bytes, decoded->data(), kChunkSize);
+            },
+            kChunkSize, [=] { print("encoded", *encoded), print("decoded", *decoded); }};
+}
+
 }  // namespace
 
 void add_delta(Cases& cases) {
+    cases["measure_magnitudes"] = measure;
     cases["select_largest"] = select;
     cases["quantize"] = quantize;
     cases["encode_positions"] = encode;
     cases["decode_sections"] = decode;
     cases["accumulate"] = accumulate;
+    cases["encode_and_decode_sums"] = encode_and_decode_sums;
 }
 
 }  // namespace driver

@@ -26,7 +26,7 @@ using namespace spikemesh;
 // clang-format off
 #define FOR_KERNELS(X)                                                                                              \
     X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
-    X(conv_forward) X(conv_backward) X(runtime)                                                                     \
+    X(count_magnitudes) X(sum_squares) X(encode_sums) X(decode_sums) X(conv_forward) X(conv_backward) X(runtime)    \
     X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
     X(fast_weights_forward) X(fast_weights_backward) X(copy_head_forward) X(copy_head_backward)
 // clang-format on

@@ -43,6 +43,18 @@ def guards_intact(memory: Array) -> bool:
 # ---- top-k selection -------------------------------------------------------------------------------------------------
 
 
+@compiled
+@settings(max_examples=30)
+@given(values=hnp.arrays(np.float32, st.integers(0, 100), elements=st.floats(width=32)))
+def test_histogram_and_sum_of_squares_match_reference(name: str, values: Array) -> None:
+    with np.errstate(invalid="ignore"), using("numpy"):
+        histogram = delta.count_magnitudes(values)
+        total = delta.sum_squares(values)
+    with using(name):
+        assert np.array_equal(delta.count_magnitudes(values), histogram)
+        assert delta.sum_squares(values) == pytest.approx(total, rel=1e-12, abs=0, nan_ok=True)
+
+
 def run_select(name: str, values: Array, num_sent: int) -> list[int] | None:
     indices, memory = allocate_guarded(num_sent, np.int64)
     if name == "numpy":
@@ -471,6 +483,10 @@ def test_bindings_reject_mismatched_arrays() -> None:
     _assert_rejected(
         native.select_largest, [f32(4), i64(2)], [(1, i64(5)), (1, i64(0)), (0, np.zeros(4)), (1, frozen[:2])]
     )
+    _assert_rejected(native.count_magnitudes, [f32(4), i64(delta.NUM_BINS)], [(1, i64(delta.NUM_BINS - 1))])
+    _assert_rejected(native.encode_sums, [i64(9), u8(75)], [(1, u8(74)), (0, f32(9))])
+    malformed = [(0, u8(0)), (0, u8(5) + 1), (0, u8(6)), (0, u8(6) + 9), (1, frozen)]
+    _assert_rejected(native.decode_sums, [u8(6) + 1, i64(40)], malformed)
     codebook = TOP_K.level_array, TOP_K.nearest_codes
     changes = [(4, u8(4)), (5, u8(2)), (1, codebook[0][:-1]), (2, codebook[1][:-1]), (2, codebook[1][::-1].copy())]
     _assert_rejected(native.quantize, [f32(5), *codebook, 26, u8(5), u8(1)], changes)

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
+from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.weights import Floats
@@ -293,6 +295,22 @@ def test_withheld_update_also_discards_the_steps_after_it(make_session: MakeSess
     assert [record.body.round for record in session.records] == [2, 3, 4]
     assert session.trainer.learner.step == CONFIG.num_steps + CONFIG.inner_steps + LAG_STEPS
     assert np.array_equal(session.fresh_starts, [initial_weights, initial_weights])
+
+
+@pytest.mark.parametrize("method", ["compute_update", "check_loss"])
+def test_state_of_a_withheld_update_is_not_saved(make_session: MakeSession, tmp_path: Path, method: str) -> None:
+    """Saving begins before the self-check. The node crashes before it can clean up."""
+    session = make_session()
+
+    def sabotage() -> None:
+        setattr(session.trainer.learner.outer, method, Mock(side_effect=UpdateWithheld("it is harmful")))
+        session.worker.rounds.withhold = Mock(side_effect=Crash)  # type: ignore[method-assign]
+
+    session.before_run = sabotage
+    with pytest.raises(Crash):
+        session.run()
+    (folder,) = tmp_path.glob("*/optimizer")
+    assert not list(folder.iterdir())
 
 
 def test_rollback_during_publishing_restarts_from_the_kept_weights(

@@ -43,7 +43,16 @@ from tests.support.reference_kernels.positions import (
     encode_positions,
 )
 
-__all__ = ["MalformedSection", "accumulate", "decode_sections", "encode_positions", "quantize", "select_largest"]
+__all__ = [
+    "MalformedSection",
+    "accumulate",
+    "count_magnitudes",
+    "decode_sections",
+    "encode_positions",
+    "quantize",
+    "select_largest",
+    "sum_squares",
+]
 
 SCALE_CANDIDATES = (0, -1, 1, -2, -3)
 """Scale bytes to try, as offsets from the smallest scale that does not clip a group's largest value.
@@ -58,6 +67,16 @@ Floats = npt.NDArray[np.float32]
 
 
 # ---- top-k selection -------------------------------------------------------------------------------------------------
+
+
+def count_magnitudes(values: Floats, histogram: Integers) -> None:
+    """Count `values` [A] by the upper 16 bits of their magnitudes."""
+    histogram += np.bincount(np.abs(values).view(np.uint32) >> 16, minlength=len(histogram))
+
+
+def sum_squares(values: Floats) -> float:
+    """Unlike the other references, this one may round differently from the kernel."""
+    return float(np.square(values, dtype=np.float64).sum())
 
 
 def select_largest(values: Floats, indices: Integers) -> bool:

@@ -25,8 +25,8 @@ from spikemesh.swarm.crdt import Genesis
 
 STOP_POLL_S = 0.05
 
-TEMPORARY_COPIES = 3
-"""The drift correction keeps two vectors as large as the weights on disk, and the self-check writes a third."""
+TEMPORARY_COPIES = 2
+"""The drift correction keeps two vectors as large as the weights on disk."""
 
 
 class Service(NamedTuple):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
@@ -42,8 +43,17 @@ from spikemesh.swarm.codec import (
     compress,
     encode_tiles,
     open_delta,
+    sum_squares,
 )
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles
+from spikemesh.utils.coordinates import (
+    CHUNK_COORDINATES,
+    LrMultiplier,
+    Vector,
+    count_chunks,
+    divide_by_lr,
+    is_finite,
+    iter_tiles,
+)
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -121,8 +131,7 @@ class OuterOptimizer:
         """Switch to the merged weights `theta` [A], preserving the local update `live - merged`."""
         self._check_shape(theta)
         file = None if isinstance(theta, np.ndarray) else self._get_merged_file()
-        for span, local_update in self._iter_local_update():
-            merged = theta[span]
+        for (span, local_update), merged in zip(self._iter_local_update(), _read_ahead(theta), strict=True):
             self.live[span] = merged + local_update
             if file is not None:
                 file[span] = merged
@@ -211,7 +220,7 @@ class OuterOptimizer:
         for span, local_update in self._iter_local_update():
             scores = divide_by_lr(local_update, span, self.lr_multipliers)
             top_k.count(scores)
-            sum_of_squares += _sum_squares(scores)
+            sum_of_squares += sum_squares(scores)
             largest_change = max(largest_change, local_update.max(), -local_update.min())
         del local_update, scores  # The second pass would otherwise hold two more tiles.
         self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change, max_change)
@@ -241,7 +250,7 @@ class OuterOptimizer:
             indices = top_k.select(divide_by_lr(local_update, span, self.lr_multipliers))
             sent = compress(local_update, indices, codebook, self.fixed_point_exponent)
             keep_remainder_(local_update, sent.indices, sent.dequantize(self.fixed_point_exponent), momentum)
-            sum_of_squares += _sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
+            sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
             self.live[span] = self.merged[span] + local_update
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
@@ -272,8 +281,7 @@ class OuterOptimizer:
             UpdateWithheld: If the update is clearly harmful. Call `reset` afterward.
         """
         before = evaluate(self.merged)
-        updated = self._add_to_merged(result)
-        after = evaluate(updated)
+        after = evaluate(_UpdatedWeights(self.merged, result, self.fixed_point_exponent))
         if before is None or after is None:
             return None
         if not math.isfinite(before):
@@ -285,18 +293,6 @@ class OuterOptimizer:
                 "learning rate that is too high, or training data that differs greatly from the held-out data"
             )
         return after - before
-
-    def _add_to_merged(self, result: RoundResult) -> Floats:
-        """Return the merged weights [A] plus the weighted update, in a temporary file."""
-        updated = FileVector(self.num_coordinates, self._scratch_folder)
-        delta = open_delta(result.delta, num_coordinates=self.num_coordinates, max_buffer_bytes=len(result.delta))
-        factor = np.float32(result.weight / WEIGHT_ONE)
-        for span in iter_tiles(self.num_coordinates):
-            sent = delta.get_tile(span).unpack()
-            tile = self.merged[span].copy()
-            tile[sent.indices] += sent.dequantize(self.fixed_point_exponent) * factor
-            updated[span] = tile
-        return updated.values
 
     def state(self) -> dict[str, npt.NDArray[Any] | LazyTensor]:
         """Return the local update and the counters. The node stores the merged weights.
@@ -331,8 +327,41 @@ class OuterOptimizer:
         self._kept_change = state["kept_change"][:].item()
 
 
-def _sum_squares(values: Floats) -> float:
-    return float(np.einsum("a,a", values, values, dtype=np.float64))
+def _read_ahead(theta: Vector) -> Iterator[Floats]:
+    """Yield the tiles of `theta` [A]. Computing one takes as long as using it, so a thread prepares the next."""
+    first, *others = iter_tiles(theta.shape[0])
+    tile = theta[first]
+    with ThreadPoolExecutor(1, thread_name_prefix="reading") as thread:
+        for span in others:
+            next_tile = thread.submit(theta.__getitem__, span)
+            yield tile
+            tile = next_tile.result()
+    yield tile
+
+
+class _UpdatedWeights:
+    """The merged weights [A] plus a weighted update, as a `Vector` whose slices are computed on demand."""
+
+    def __init__(self, merged: Floats, result: RoundResult, fixed_point_exponent: int) -> None:
+        self.dtype = merged.dtype
+        self.shape = merged.shape
+        self._merged = merged
+        self._delta = open_delta(result.delta, num_coordinates=len(merged), max_buffer_bytes=len(result.delta))
+        self._factor = np.float32(result.weight / WEIGHT_ONE)
+        self._exponent = fixed_point_exponent
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        size = len(self._merged)
+        start, stop, _ = span.indices(size)
+        if start >= stop:
+            return self._merged[span]
+        # A delta can be decoded only in whole chunks.
+        first = start - start % CHUNK_COORDINATES
+        chunks = slice(first, min(count_chunks(stop) * CHUNK_COORDINATES, size))
+        sent = self._delta.get_tile(chunks).unpack()
+        values = self._merged[chunks].copy()
+        values[sent.indices] += sent.dequantize(self._exponent) * self._factor
+        return values[start - first : stop - first]
 
 
 def check_state(state: State, spec: StateSpec) -> None:

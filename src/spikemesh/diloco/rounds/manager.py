@@ -290,8 +290,11 @@ class RoundManager:
             if len(self._published) > COPY_CHECK_UPDATES:
                 del self._published[next(iter(self._published))]
         self._seq = record.body.seq
-        await node.offload(self._states.delete_others, self._seq)
         self.num_completed += 1
+
+    async def delete_old_states(self) -> None:
+        """Delete all saved states but that of the last published update."""
+        await self._node.offload(self._states.delete_others, self._seq)
 
     async def withhold(self, reason: str) -> None:
         """Count a round whose update has failed the self-check."""

@@ -37,9 +37,13 @@ class SavedStates:
         return min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= min_seq), default=min_seq)
 
     def save(self, seq: int, state: Tensors, *, keep: int) -> None:
-        """Save `state` durably. All others but `keep` are deleted first, so the folder never holds more than two."""
+        """Save `state` durably, reading its tensors in the given order.
+
+        All others but `keep` are deleted first, so the folder never holds more than two.
+        """
         self.delete_others(keep)
-        write_file_atomic(self.get_path(seq), append_checksum(iter_tensor_file_parts(state)))
+        parts = append_checksum(iter_tensor_file_parts(state, keep_order=True))
+        write_file_atomic(self.get_path(seq), parts, cache=False)
 
     def delete_others(self, seq: int) -> None:
         with os_errors("cleaning up", self._folder):

@@ -57,8 +57,8 @@ def group_sizes(num_sent: Integers) -> Integers:
 
 def pack_codes(codes: Bytes) -> Bytes:
     """Pack two codes per byte, low nibble first. An odd number of codes is padded with a zero."""
-    pairs = np.pad(codes, (0, len(codes) % 2)).reshape(-1, 2)
-    packed: Bytes = pairs[:, 0] | pairs[:, 1] << np.uint8(4)
+    packed = codes[::2].copy()
+    packed[: len(codes) // 2] |= codes[1::2] << np.uint8(4)
     return packed
 
 

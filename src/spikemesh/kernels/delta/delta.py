@@ -14,6 +14,7 @@ called *canonical*.
 
 `swarm/codec` builds a delta with `select_largest`, `quantize` and `encode_positions`, and checks a received one with
 `decode_sections`. `accumulate` adds it to *accumulators*, the int64 arrays that hold each chunk's exact sum of deltas.
+`swarm/codec/chunks.py` calls the two kernels that compress those arrays.
 
 Shapes: A coordinates, K sent values, C chunks, G groups.
 """
@@ -36,6 +37,9 @@ Positions = npt.NDArray[np.uint16]
 
 NUM_FORMS = 18
 """Number of position encodings: none, a bitmap, and 16 Golomb-Rice codes. It must match `kNumForms` in `delta.hpp`."""
+
+NUM_BINS = 1 << 15
+"""A magnitude's bin is its 8 exponent bits and its first 7 mantissa bits. It must match `kNumBins` in `delta.hpp`."""
 
 MAX_SHIFT = 400
 """`quantize` clamps `shift` to plus or minus this value.
@@ -60,6 +64,18 @@ class EncodedPositions:
     num_sent: Integers
     num_bytes: Integers
     data: Bytes
+
+
+def count_magnitudes(values: Floats) -> Integers:
+    """Return a histogram [NUM_BINS] of the magnitudes of `values` [A], whose bins are in ascending order."""
+    histogram = np.zeros(NUM_BINS, np.int64)
+    native.count_magnitudes(np.ascontiguousarray(values, np.float32), histogram)
+    return histogram
+
+
+def sum_squares(values: Floats) -> float:
+    """Return the sum of the squares of `values` [A], computed in float64."""
+    return float(native.sum_squares(np.ascontiguousarray(values, np.float32)))
 
 
 def select_largest(values: Floats, num_sent: int) -> Integers | None:

@@ -11,6 +11,7 @@ specified in docs/design/wire-format.md.
 # ruff: noqa: F401
 # mypy: implicit-reexport
 
+from spikemesh.kernels.delta.delta import sum_squares
 from spikemesh.swarm.codec.buffers import decode_buffers, max_buffer_bytes
 from spikemesh.swarm.codec.compression import MAX_SENT_VALUE, compress
 from spikemesh.swarm.codec.decisions import decode_decision, sign_decision

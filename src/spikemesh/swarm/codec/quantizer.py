@@ -33,8 +33,6 @@ from spikemesh.swarm.crdt import FIXED_POINT_BITS
 
 MAX_LEVEL = 127
 NUM_CODES = 16
-COUNTED_VALUES = 1 << 17
-"""`np.bincount` copies its input to int64. It is twice as fast on this many values, whose copy stays in the cache."""
 
 
 @dataclass(frozen=True)
@@ -96,23 +94,21 @@ class TiledTopK:
 
     def __init__(self, density: float) -> None:
         self._density = density
-        self._histogram = np.zeros(1 << 15, np.int64)  # A bin has 15 bits. See `_find_bins`.
+        self._histogram = np.zeros(kernels.NUM_BINS, np.int64)
         self._num_tied_so_far = 0
 
     def count(self, values: npt.NDArray[np.float32]) -> None:
-        for start in range(0, len(values), COUNTED_VALUES):
-            bins = _find_bins(values[start : start + COUNTED_VALUES])
-            self._histogram += np.bincount(bins, minlength=len(self._histogram))
+        self._histogram += kernels.count_magnitudes(values)
 
     def select(self, values: npt.NDArray[np.float32]) -> npt.NDArray[np.int64]:
         """Return the ascending indices of this tile's selected values. Raise `ValueError` if one is not finite."""
         threshold, tied_share = self._threshold
-        bins = _find_bins(values)
+        histogram = kernels.count_magnitudes(values)
         # Round the running total instead of each tile's share, so that rounding errors do not add up.
         num_taken = math.floor(tied_share * self._num_tied_so_far)
-        self._num_tied_so_far += int(np.count_nonzero(bins == threshold))
+        self._num_tied_so_far += int(histogram[threshold])
         num_tied = math.floor(tied_share * self._num_tied_so_far) - num_taken
-        num_above = int(np.count_nonzero(bins > threshold))
+        num_above = int(histogram[threshold + 1 :].sum())
         indices = kernels.select_largest(values, num_above + num_tied)
         if indices is None:
             raise ValueError(NOT_FINITE)
@@ -127,13 +123,6 @@ class TiledTopK:
         num_excess = int(num_at_least[threshold]) - num_selected
         num_tied = int(self._histogram[threshold])
         return threshold, 1 - Fraction(num_excess, num_tied)
-
-
-def _find_bins(values: npt.NDArray[np.float32]) -> npt.NDArray[np.int32]:
-    """Return each float's 8 exponent bits and first 7 mantissa bits, without the sign. They order the magnitudes."""
-    bins = values.view(np.int32) >> 16
-    bins &= 0x7FFF
-    return bins
 
 
 def quantize(

@@ -47,12 +47,16 @@ class TensorFileLayout:
 
     @classmethod
     def from_shapes(
-        cls, shapes: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
+        cls,
+        shapes: Mapping[str, tuple[npt.DTypeLike, tuple[int, ...]]],
+        metadata: Mapping[str, str] | None = None,
+        *,
+        keep_order: bool = False,
     ) -> TensorFileLayout:
         """Compute the layout from each tensor's `(dtype, shape)`.
 
         Tensors are sorted by decreasing element size, and then by name. This order makes each tensor's offset a
-        multiple of its element size, without padding.
+        multiple of its element size, without padding. With `keep_order`, they are not sorted, and may be unaligned.
 
         Raises:
             ValueError: If a dtype is not supported.
@@ -62,7 +66,8 @@ class TensorFileLayout:
         if unsupported:
             raise ValueError(f"expected arrays of {sorted(map(str, _DTYPE_NAMES))}, got {sorted(unsupported)}")
         entries = []
-        for name in sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name)):
+        names = list(shapes) if keep_order else sorted(shapes, key=lambda name: (-dtypes[name].itemsize, name))
+        for name in names:
             dtype = dtypes[name]
             _, shape = shapes[name]
             entries.append((name, _DTYPE_NAMES[dtype], shape, math.prod(shape) * dtype.itemsize))
@@ -95,14 +100,16 @@ def write_tensors(tensors: Tensors, metadata: Mapping[str, str] | None = None) -
     return b"".join(iter_tensor_file_parts(tensors, metadata))
 
 
-def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None = None) -> Iterator[bytes | memoryview]:
+def iter_tensor_file_parts(
+    tensors: Tensors, metadata: Mapping[str, str] | None = None, *, keep_order: bool = False
+) -> Iterator[bytes | memoryview]:
     """Yield the bytes of a safetensors file in parts, reading one tensor at a time."""
     shapes = {name: (array.dtype, array.shape) for name, array in tensors.items()}
-    layout = TensorFileLayout.from_shapes(shapes, metadata)
+    layout = TensorFileLayout.from_shapes(shapes, metadata, keep_order=keep_order)
     yield layout.header
     for name in layout.offsets:
         array = tensors[name]
-        for tile in _iter_tiles(array):
+        for tile in iter_tensor_tiles(array):
             if tile.size:
                 file_dtype = _WRITTEN_DTYPES[_DTYPE_NAMES[array.dtype]]
                 yield np.ascontiguousarray(tile, file_dtype).data.cast("B")
@@ -110,10 +117,11 @@ def iter_tensor_file_parts(tensors: Tensors, metadata: Mapping[str, str] | None 
 
 def are_finite(tensors: Tensors) -> bool:
     """Return whether no tensor contains NaN or infinity."""
-    return all(np.isfinite(tile).all() for array in tensors.values() for tile in _iter_tiles(array))
+    return all(np.isfinite(tile).all() for array in tensors.values() for tile in iter_tensor_tiles(array))
 
 
-def _iter_tiles(array: Array | LazyTensor) -> Iterable[Array]:
+def iter_tensor_tiles(array: Array | LazyTensor) -> Iterable[Array]:
+    """Return the values of a tensor as consecutive pieces."""
     return array.iter_tiles() if isinstance(array, LazyTensor) else (array,)
 
 

@@ -76,7 +76,7 @@ class Chunk(Protocol):
 
     @property
     def values(self) -> ChunkValues:
-        """The sums. Each access may read them from the disk again."""
+        """The sums. They are either read-only, or a new array from the disk that the caller may change."""
         ...
 
     @property
@@ -152,8 +152,7 @@ class Accumulator:
             touched = [first + index for index in tile.touched_chunks()]
             before = [sums[index] if index in sums else chunks[index].values for index in touched]
             for index, old in zip(touched, before, strict=True):
-                if index not in sums:  # Chunks are immutable, so the first addition writes to a new array.
-                    sums[index] = np.empty_like(old)
+                sums[index] = old if old.flags.writeable else np.empty_like(old)
             tile.add_to(weight, before, [sums[index] for index in touched])
         for index, values in sums.items():
             chunks[index] = self.make_chunk(values)

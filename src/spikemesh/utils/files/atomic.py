@@ -20,21 +20,25 @@ TEMP_SUFFIX = ".unfinished"
 MIN_ABANDONED_AGE_S = 60.0
 """`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
 
+EVICT_BYTES = 64 << 20
+"""A file that should not stay in the OS's cache is evicted from it each time that this many bytes were written."""
 
 Data = bytes | memoryview | Iterable[bytes | memoryview]
 """File contents, either whole or as a sequence of parts that need not be in memory together."""
 
 
-def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644, fsync: bool = True) -> None:
+def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644, fsync: bool = True, cache: bool = True) -> None:
     """Write `data` to `path` durably. Readers, and a restart after a crash, see either the old or the new contents.
 
-    Without `fsync`, this does not wait for the disk, and a power failure may leave the file empty.
+    Without `fsync`, this does not wait for the disk, and a power failure may leave the file empty. Without
+    `cache`, a large file is flushed and dropped from the OS's cache while it is written. That is faster, unless the
+    file is read soon.
 
     Raises:
         StoreError: The write failed (`StoreFull` if the disk is full). The old file is left in place.
     """
     with os_errors("writing", path):
-        temp = write_temp_file(path, data, mode, fsync=fsync)
+        temp = write_temp_file(path, data, mode, fsync=fsync, cache=cache)
         try:
             temp.replace(path)
         except OSError:
@@ -73,14 +77,13 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
                 shutil.rmtree(leftover, ignore_errors=True)
 
 
-def write_temp_file(path: Path, data: Data, mode: int = 0o644, *, fsync: bool = True) -> Path:
+def write_temp_file(path: Path, data: Data, mode: int = 0o644, *, fsync: bool = True, cache: bool = True) -> Path:
     """Write and fsync `data` to a temporary file next to `path`. Return that file's path for the caller to rename."""
     temp = temp_path(path)
     fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         try:
-            for part in (data,) if isinstance(data, bytes | memoryview) else data:
-                _write_all(fd, part)
+            _write_all(fd, data, cache=cache)
             if fsync:
                 os.fsync(fd)
         finally:
@@ -112,10 +115,25 @@ def remove_abandoned(path: Path) -> None:
                 shutil.rmtree(candidate) if candidate.is_dir() else candidate.unlink()
 
 
-def _write_all(fd: int, data: bytes | memoryview) -> None:
-    rest = memoryview(data)
-    while rest:
-        rest = rest[os.write(fd, rest) :]
+def _write_all(fd: int, data: Data, *, cache: bool) -> None:
+    cached_bytes = 0
+    for part in (data,) if isinstance(data, bytes | memoryview) else data:
+        rest = memoryview(part).cast("B")
+        while rest:
+            num_written = os.write(fd, rest[:EVICT_BYTES])
+            rest = rest[num_written:]
+            cached_bytes += num_written
+            if not cache and cached_bytes >= EVICT_BYTES:
+                _evict_from_cache(fd)
+                cached_bytes = 0
+
+
+def _evict_from_cache(fd: int) -> None:
+    """Flush a file to disk, and let the OS reuse its cache. Getting new memory costs more than filling it."""
+    os.fsync(fd)
+    if hasattr(os, "posix_fadvise"):
+        with contextlib.suppress(OSError):  # It is only a hint.
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def discard(path: Path) -> None:

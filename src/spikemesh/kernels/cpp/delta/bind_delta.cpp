@@ -27,6 +27,17 @@ namespace {
 int64_t to_signed(size_t size) { return static_cast<int64_t>(size); }
 size_t num_groups(size_t num_sent) { return (num_sent + kGroupSize - 1) / kGroupSize; }
 
+void count_magnitudes(In<float> values, Out<int64_t> histogram) {
+    require(histogram.size() == kNumBins, "expected 2**15 bins");
+    run_without_gil([&] { DISPATCH(count_magnitudes)(values.data(), to_signed(values.size()), histogram.data()); });
+}
+
+double sum_squares(In<float> values) {
+    double total = 0;
+    run_without_gil([&] { total = DISPATCH(sum_squares)(values.data(), to_signed(values.size())); });
+    return total;
+}
+
 bool select_largest(In<float> values, Out<int64_t> indices) {
     require(indices.size() > 0 && indices.size() <= values.size(), "expected between 1 and len(values) indices");
     require(values.size() < (size_t{1} << 32), "expected fewer than 2**32 values");
@@ -190,6 +201,27 @@ bool accumulate(In<int64_t> num_sent, In<int64_t> num_bytes, int64_t num_coordin
     return valid;
 }
 
+// Returns the size of the width and the bitmap, with which the encoded sums of a chunk begin.
+size_t prefix_bytes(size_t num_sums) { return 1 + (num_sums + 7) / 8; }
+
+int64_t encode_sums(In<int64_t> sums, Out<uint8_t> encoded) {
+    require(encoded.size() >= prefix_bytes(sums.size()) + sums.nbytes(), "expected room for 8 bytes per sum");
+    int64_t num_bytes = 0;
+    run_without_gil([&] { num_bytes = DISPATCH(encode_sums)(sums.data(), to_signed(sums.size()), encoded.data()); });
+    return num_bytes;
+}
+
+// `encoded` can come from another machine and is untrusted.
+int64_t decode_sums(In<uint8_t> encoded, Out<int64_t> sums) {
+    require(encoded.size() >= prefix_bytes(sums.size()), "expected a width and a bitmap");
+    require(encoded.data()[0] >= 1 && encoded.data()[0] <= 8, "expected a width of 1 to 8 bytes");
+    const int64_t size = to_signed(sums.size());
+    int64_t num_bytes = 0;
+    run_without_gil(
+        [&] { num_bytes = DISPATCH(decode_sums)(encoded.data(), to_signed(encoded.size()), sums.data(), size); });
+    return num_bytes;
+}
+
 // Rejects arrays of another dtype. Converting them would send the results to a temporary copy.
 auto strict_arg(const char* name) { return nb::arg(name).noconvert(); }
 
@@ -197,6 +229,8 @@ auto strict_arg(const char* name) { return nb::arg(name).noconvert(); }
 
 void bind_delta(nb::module_& m) {
     nb::exception<MalformedSection>(m, "MalformedSection");
+    m.def("count_magnitudes", &count_magnitudes, strict_arg("values"), strict_arg("histogram"));
+    m.def("sum_squares", &sum_squares, strict_arg("values"));
     m.def("select_largest", &select_largest, strict_arg("values"), strict_arg("indices"));
     m.def("quantize", &quantize, strict_arg("values"), strict_arg("levels"), strict_arg("nearest"), strict_arg("shift"),
           strict_arg("codes"), strict_arg("scales"));
@@ -207,6 +241,8 @@ void bind_delta(nb::module_& m) {
     m.def("accumulate", &accumulate, strict_arg("num_sent"), strict_arg("num_bytes"), strict_arg("num_coordinates"),
           strict_arg("positions"), strict_arg("sections"), strict_arg("levels"), strict_arg("weight"),
           strict_arg("before"), strict_arg("after"));
+    m.def("encode_sums", &encode_sums, strict_arg("sums"), strict_arg("encoded"));
+    m.def("decode_sums", &decode_sums, strict_arg("encoded"), strict_arg("sums"));
 }
 
 }  // namespace spikemesh

@@ -22,7 +22,8 @@ namespace spikemesh {
 constexpr int64_t kChunkSize = 65536;  // coordinates per chunk; the last chunk may be shorter
 constexpr int kGroupSize = 64;         // sent values of one chunk that share a scale
 constexpr int kNumCodes = 16;
-constexpr int kNumScales = 136;  // 17 exponents times 8 mantissas (see scale_to_unit)
+constexpr int kNumBins = 1 << 15;  // of count_magnitudes
+constexpr int kNumScales = 136;    // 17 exponents times 8 mantissas (see scale_to_unit)
 
 // Encoding of a chunk's positions: nothing if every value is sent, one bit per coordinate, or the gaps between the
 // positions. kRice + k stores the gaps in the Golomb-Rice code with k low bits.
@@ -99,8 +100,12 @@ static constexpr int64_t scale_to_unit(int scale) { return int64_t{8 + (scale & 
 
 INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vector stores write 16 at a time
 
-// A worker calls the first three kernels in turn to build a delta. A node calls the last two to check it and to add it
-// to the model. The macro declares them once per instruction set.
+// A worker calls the kernels up to encode_positions to build a delta. A node calls the others to check it, to add it to
+// the sum of all deltas, and to store that sum. The macro declares them once per instruction set.
+//
+// count_magnitudes: Adds 1 to `histogram` [kNumBins] for each value. Its bin is its exponent and first 7 mantissa bits.
+//
+// sum_squares: Returns the sum of the squares of the values, computed in double precision.
 //
 // select_largest: Writes the ascending coordinates [K] of the K largest magnitudes. Ties go to the lower coordinate.
 // Returns false if any value is not finite. `scratch` must hold select_scratch_size(size) elements.
@@ -117,8 +122,16 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
 // accumulate: Adds a delta to running int64 sums: after = before + weight * level * unit at each sent value. `before`
 // and `after` hold one array per chunk that has sent values, and may be the same arrays. Returns false if a position or
 // scale is out of range, or if the positions are not strictly ascending. `after` is then undefined.
+//
+// encode_sums: Compresses the sums of a chunk, and returns the number of bytes, which is 0 if all sums are zero.
+// `encoded` must hold 1 + ceil(size / 8) + 8 * size bytes.
+//
+// decode_sums: Reverses encode_sums. `encoded` must have a width from 1 to 8 and a whole bitmap. Returns the number of
+// bytes that those two imply. Unless that is `num_bytes`, the input is malformed and `sums` is undefined.
 #define SPIKEMESH_DECLARE(isa)                                                                                       \
     namespace isa {                                                                                                  \
+    void count_magnitudes(const float* values, int64_t size, int64_t* histogram);                                    \
+    double sum_squares(const float* values, int64_t size);                                                           \
     bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t* indices, uint32_t* scratch);   \
     bool quantize(const float* values, int64_t size, const Codebook& levels, int shift, uint8_t* codes,              \
                   uint8_t* scales);                                                                                  \
@@ -127,6 +140,8 @@ INLINE int64_t select_scratch_size(int64_t size) { return size + 16; }  // vecto
     Defect decode_sections(const ChunkTable& chunks, const uint8_t* sections, uint16_t* positions);                  \
     bool accumulate(const ChunkTable& chunks, const PackedDelta& sent, int64_t weight, const int64_t* const* before, \
                     int64_t* const* after);                                                                          \
+    int64_t encode_sums(const int64_t* sums, int64_t size, uint8_t* encoded);                                        \
+    int64_t decode_sums(const uint8_t* encoded, int64_t num_bytes, int64_t* sums, int64_t size);                     \
     }
 FOR_EACH_ISA(SPIKEMESH_DECLARE)
 #undef SPIKEMESH_DECLARE

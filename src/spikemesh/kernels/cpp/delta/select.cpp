@@ -1,5 +1,5 @@
 // Exact top-k selection by magnitude, without sorting. A worker uses it to choose the `num_sent` largest weight changes
-// for its delta. Start with `select_largest`, at the end.
+// for its delta. Start with `select_largest`, near the end.
 //
 // Non-negative floats sort in the same order as their bit patterns, so the code clears the sign bit and compares 31-bit
 // integers. A sample of the values gives two bounds that probably enclose the k-th largest magnitude. One pass collects
@@ -192,6 +192,22 @@ bool select_largest(const float* values, int64_t size, int64_t num_sent, int64_t
     const uint32_t threshold = radix_select(scratch, counts.between, rank);
     write_selected(values, size, threshold, rank, num_sent, indices);
     return true;
+}
+
+void count_magnitudes(const float* values, int64_t size, int64_t* histogram) {
+    for (int64_t i = 0; i < size; ++i) ++histogram[magnitude(values[i]) >> 16];
+}
+
+double sum_squares(const float* values, int64_t size) {
+    constexpr int kNumParts = 32;  // The compiler may not reorder one sum, but it can compute several side by side.
+    double parts[kNumParts] = {};
+    int64_t i = 0;
+    for (; i + kNumParts <= size; i += kNumParts)
+        for (int part = 0; part < kNumParts; ++part) parts[part] += double{values[i + part]} * values[i + part];
+    double total = 0;
+    for (; i < size; ++i) total += double{values[i]} * values[i];
+    for (const double part : parts) total += part;
+    return total;
 }
 
 }  // namespace spikemesh::ISA
