@@ -9,12 +9,11 @@ import numpy as np
 import pytest
 
 from spikemesh.errors import DataUnavailable
-from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta
+from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, WeightsWithDelta, open_delta
 from spikemesh.swarm.pooling import aggregator, deltas
 from spikemesh.swarm.pooling.aggregator import Submitted
 from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
-from spikemesh.swarm.pooling.remainder import WeightsWithPool
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch
 from tests.swarm.pooling.toy import EXPONENT, ROUND_TOKENS, TOPK, ToyRun, count_used, get_values, make_key, to_dense
@@ -231,7 +230,7 @@ def test_any_slice_of_the_weights_with_a_pool_can_be_read() -> None:
     run = ToyRun(size=2 * CHUNK_COORDINATES + 1600)
     theta = run.theta
     pool = open_delta(run.close([run.submit(0)]).delta, num_coordinates=len(theta))
-    weights = WeightsWithPool(theta, pool, EXPONENT)
+    weights = WeightsWithDelta(theta, pool, EXPONENT)
     for span in (slice(None), slice(5, 5), slice(70_000, 70_500), slice(65_000, None), slice(-9, None)):
         assert np.array_equal(weights[span], run.theta[span])
 

@@ -40,16 +40,15 @@ from spikemesh.swarm.codec import (
     QuantizedDelta,
     StoredVector,
     TiledTopK,
+    WeightsWithDelta,
     compress,
     encode_tiles,
     open_delta,
     sum_squares,
 )
 from spikemesh.utils.coordinates import (
-    CHUNK_COORDINATES,
     LrMultiplier,
     Vector,
-    count_chunks,
     divide_by_lr,
     is_finite,
     iter_tiles,
@@ -281,7 +280,8 @@ class OuterOptimizer:
             UpdateWithheld: If the update is clearly harmful. Call `reset` afterward.
         """
         before = evaluate(self.merged)
-        after = evaluate(_UpdatedWeights(self.merged, result, self.fixed_point_exponent))
+        delta = open_delta(result.delta, num_coordinates=self.num_coordinates, max_buffer_bytes=len(result.delta))
+        after = evaluate(WeightsWithDelta(self.merged, delta, self.fixed_point_exponent, result.weight / WEIGHT_ONE))
         if before is None or after is None:
             return None
         if not math.isfinite(before):
@@ -337,31 +337,6 @@ def _read_ahead(theta: Vector) -> Iterator[Floats]:
             yield tile
             tile = next_tile.result()
     yield tile
-
-
-class _UpdatedWeights:
-    """The merged weights [A] plus a weighted update, as a `Vector` whose slices are computed on demand."""
-
-    def __init__(self, merged: Floats, result: RoundResult, fixed_point_exponent: int) -> None:
-        self.dtype = merged.dtype
-        self.shape = merged.shape
-        self._merged = merged
-        self._delta = open_delta(result.delta, num_coordinates=len(merged), max_buffer_bytes=len(result.delta))
-        self._factor = np.float32(result.weight / WEIGHT_ONE)
-        self._exponent = fixed_point_exponent
-
-    def __getitem__(self, span: slice, /) -> Floats:
-        size = len(self._merged)
-        start, stop, _ = span.indices(size)
-        if start >= stop:
-            return self._merged[span]
-        # A delta can be decoded only in whole chunks.
-        first = start - start % CHUNK_COORDINATES
-        chunks = slice(first, min(count_chunks(stop) * CHUNK_COORDINATES, size))
-        sent = self._delta.get_tile(chunks).unpack()
-        values = self._merged[chunks].copy()
-        values[sent.indices] += sent.dequantize(self._exponent) * self._factor
-        return values[start - first : stop - first]
 
 
 def check_state(state: State, spec: StateSpec) -> None:

@@ -48,6 +48,7 @@ from spikemesh.swarm.codec.messages import (
     decode_message,
     encode_message,
 )
+from spikemesh.swarm.codec.preview import WeightsWithDelta
 from spikemesh.swarm.codec.quantizer import DENSE, TOP_K, Codebook, TiledTopK, dequantize, quantize
 from spikemesh.swarm.codec.records import (
     MAX_RECORD_BYTES,

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, open_delta
+from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, WeightsWithDelta, open_delta
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
@@ -23,7 +23,7 @@ from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, OVE
 from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.swarm.pooling.remainder import Remainder, WeightsWithPool
+from spikemesh.swarm.pooling.remainder import Remainder
 from spikemesh.swarm.pooling.reputations import Reputations
 from spikemesh.swarm.pooling.screening import MAX_SCORE, LossRise, Measurement, Slopes
 from spikemesh.utils.coordinates import Vector
@@ -282,7 +282,7 @@ class Aggregator:
     def _apply(self, theta: Vector, pool: Blob) -> Vector:
         """Return the weights `theta` [A] plus the encoded `pool`."""
         delta = open_delta(pool, num_coordinates=self._num_coordinates)
-        return WeightsWithPool(theta, delta, self._fixed_point_exponent)
+        return WeightsWithDelta(theta, delta, self._fixed_point_exponent)
 
 
 def _get_unrejected(candidates: Sequence[_Candidate]) -> list[_Candidate]:

@@ -8,15 +8,14 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from spikemesh.swarm.codec import DENSE, PackedDelta, QuantizedDelta, TiledTopK, compress, encode_tiles
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
 from spikemesh.swarm.pooling.deltas import Floats, OpenDelta, iter_passes, read_tile
 from spikemesh.swarm.pooling.screening import Slopes
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, count_chunks, divide_by_lr, iter_tiles
+from spikemesh.utils.coordinates import LrMultiplier, divide_by_lr, iter_tiles
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 REMAINDER_BYTES = 4
@@ -92,31 +91,3 @@ class Remainder:
                 yield sent
 
         return encode_tiles(extract_tiles(), self._num_coordinates, self._scratch_folder)
-
-
-@dataclass(frozen=True)
-class WeightsWithPool:
-    """The `Vector` [A] of the weights `theta` plus the delta `pool`. Each slice is computed when it is read."""
-
-    theta: Vector
-    pool: PackedDelta
-    fixed_point_exponent: int
-
-    dtype = np.dtype(np.float32)
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return self.theta.shape
-
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.shape[0])
-        values = self.theta[start:stop].astype(np.float32)
-        if start < stop:
-            # A delta can be decoded only in whole chunks.
-            first = start - start % CHUNK_COORDINATES
-            last = min(count_chunks(stop) * CHUNK_COORDINATES, self.shape[0])
-            sent = read_tile(self.pool, slice(first, last), self.fixed_point_exponent)
-            changes = np.zeros(last - first, np.float32)
-            changes[sent.indices] = sent.values
-            values += changes[start - first : stop - first]
-        return values
