@@ -267,8 +267,7 @@ EARLIER_ROWS = {
 MISSED_TARGETS = (
     "quality.books:ratio",
     "public_run.relaying:download_growth",
-    "public_run.attacks:{junk,turncoats}.loss_ratio",
-    "public_run.many_guests:used_in_last_quarter",
+    "public_run.attacks:turncoats.loss_ratio",
     "edge.bandwidth:1b.share",
     f"{SECTORS}.copy_head.{{sum_votes,sum_votes_backward}}",
     "gpu_step.host:wait.share",
