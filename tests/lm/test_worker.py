@@ -71,6 +71,7 @@ def test_only_a_cpu_trains_at_a_low_priority(tmp_path: Path, monkeypatch: pytest
     config = NodeConfig()
     monkeypatch.setattr("spikemesh.lm.train.agreement.check_device", Mock())
     for device, expected in (("cpu", max(config.nice, get_niceness())), ("cuda", get_niceness())):
+        monkeypatch.setattr("spikemesh.lm.train.device.select_device", Mock(return_value=device))
         monkeypatch.setattr(train, "plan_training", Mock(return_value=train.DevicePlan(device=device, micro_batch=1)))
         training = worker.plan_device(worker.TrainingSetup(config=config), genesis)
         assert training.get_or_make_thread().submit(get_niceness).result() == expected

@@ -135,6 +135,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     """
     from spikemesh.lm.train import TrainConfig
     from spikemesh.lm.train.agreement import check_device
+    from spikemesh.lm.train.device import select_device
 
     # A node that restarts with a new key has had a trainer before. That trainer and its learner refer to each other, so
     # only the garbage collector frees their weights.
@@ -142,11 +143,12 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     model_config = read_model_config(genesis)
     train_config = TrainConfig.from_dict(genesis.train)
     thread = training.get_or_make_thread()
-    plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
+    device = thread.submit(select_device, training.config.device, model_config, train_config).result()
     # A GPU would stand idle whenever the thread that launches its kernels had to yield to another program. On a CPU,
     # the thread must be new, because the threads that torch has started from the old one keep their priority.
-    if plan.device == "cpu":
+    if device == "cpu":
         thread = make_low_priority_thread(training.config.nice)
+    plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
     thread.submit(check_device, model_config, train_config, plan).result()
     state_bytes = estimate_state_bytes(model_config.layout, train_config)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes)
