@@ -6,6 +6,7 @@ correctness. Windows has no POSIX file locks, so importing this module on Window
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import os
@@ -84,6 +85,14 @@ def lock_file(fd: int, *, shared: bool = False) -> None:
 def unlock_file(fd: int) -> None:
     """Release a lock from `lock_file`. Closing the file would not, if a forked process has inherited it."""
     fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def evict_from_cache(fd: int) -> None:
+    """Flush a file to disk, and let the OS reuse its cache. Getting new memory costs more than filling it."""
+    os.fsync(fd)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # It is only a hint.
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def swap_paths(first: Path, second: Path) -> bool:

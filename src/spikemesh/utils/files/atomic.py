@@ -12,7 +12,7 @@ from pathlib import Path
 
 from spikemesh.utils.files.lock import is_unused, mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system import swap_paths
+from spikemesh.utils.system import evict_from_cache, swap_paths
 
 TEMP_SUFFIX = ".unfinished"
 """Suffix of a file that is still being written. It identifies leftovers after a crash."""
@@ -124,16 +124,8 @@ def _write_all(fd: int, data: Data, *, cache: bool) -> None:
             rest = rest[num_written:]
             cached_bytes += num_written
             if not cache and cached_bytes >= EVICT_BYTES:
-                _evict_from_cache(fd)
+                evict_from_cache(fd)
                 cached_bytes = 0
-
-
-def _evict_from_cache(fd: int) -> None:
-    """Flush a file to disk, and let the OS reuse its cache. Getting new memory costs more than filling it."""
-    os.fsync(fd)
-    if hasattr(os, "posix_fadvise"):
-        with contextlib.suppress(OSError):  # It is only a hint.
-            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def discard(path: Path) -> None:
