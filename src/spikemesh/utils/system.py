@@ -90,7 +90,7 @@ def unlock_file(fd: int) -> None:
 def evict_from_cache(fd: int) -> None:
     """Flush a file to disk, and let the OS reuse its cache. Getting new memory costs more than filling it."""
     os.fsync(fd)
-    if sys.platform == "linux":
+    if hasattr(os, "posix_fadvise"):
         with contextlib.suppress(OSError):  # It is only a hint.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
