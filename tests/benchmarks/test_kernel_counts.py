@@ -128,7 +128,6 @@ def test_sampled_counts_of_real_kernels_equal_a_whole_execution() -> None:
 @pytest.mark.long
 def test_time_major_neurons_of_the_plain_modules_waste_no_sectors() -> None:
     """They do not shuffle their events. A made-up permutation would scatter each event into a sector of its own."""
-    pytest.importorskip("triton")
     x = torch.empty(8, 2, 256, dtype=torch.float16, device="meta")
     v = torch.empty(x.shape[1:], device="meta")
     (launch,) = record_launches(lambda: fused_lif(x, v, v[0], v[0], 2.0, 1))
@@ -139,7 +138,6 @@ def test_time_major_neurons_of_the_plain_modules_waste_no_sectors() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kernels", ["neurons", "fast_weights"])
 def test_recurrent_kernels_meet_their_targets_at_the_small_micro_batch_of_10b(kernels: str) -> None:
-    pytest.importorskip("triton")
     report = Report(__file__, arguments=[], silent=True)
     report_kernels(report, "10b", kernels)
     assert report.lines and report.finish() == 0

@@ -121,7 +121,6 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
 
 
 def estimate_t4_speed(preset: str) -> float:
-    pytest.importorskip("triton")
     config, train_config, _ = load_preset(preset)
     estimates = estimate_step(extrapolate_costs(config, train_config, plan_for_t4(config, train_config)))
     return train_config.batch_size * train_config.seq_len / sum(estimate.time_s for estimate in estimates.values())
