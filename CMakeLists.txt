@@ -8,7 +8,9 @@ if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 
-find_package(Python 3.11 COMPONENTS Interpreter Development.Module ${SKBUILD_SABI_COMPONENT} REQUIRED)
+if(NOT TARGET Python::Module)  # The toolchain file for Windows defines it.
+  find_package(Python 3.11 COMPONENTS Interpreter Development.Module ${SKBUILD_SABI_COMPONENT} REQUIRED)
+endif()
 find_package(nanobind CONFIG REQUIRED)
 
 set(CPP src/spikemesh/kernels/cpp)
@@ -28,3 +30,8 @@ if(kernels_avx2 IN_LIST KERNELS)
 endif()
 
 install(TARGETS _native LIBRARY DESTINATION spikemesh/kernels)
+if(MINGW)
+  # mingw-w64's C runtime and threads library are linked in, and their licenses require this notice. GCC's do not.
+  set(MINGW_LICENSE /usr/share/doc/mingw-w64-common/copyright CACHE FILEPATH "The copyright notices of mingw-w64")
+  install(FILES ${MINGW_LICENSE} DESTINATION ${SKBUILD_METADATA_DIR}/licenses RENAME mingw-w64.LICENSE)
+endif()

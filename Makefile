@@ -102,5 +102,8 @@ fuzz: develop
 soak: develop
 	$(BIN)/python -m benchmarks soak $(ARGS)
 
+# Defines wheel-windows and test-windows.
+include .ci/windows/targets.mk
+
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -9,11 +9,18 @@ import shutil
 import signal
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from tests.machine import IS_WINDOWS, POSIX_SKIP_PREFIX
+
+collect_ignore = ["windows"]  # These tests need Wine. `make test-windows` names them, which overrides this.
+
+Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 settings.register_profile(
     "spikemesh",
@@ -53,7 +60,7 @@ def emulated_t4() -> Iterator[None]:
 
 def is_long_file(path: Path) -> bool:
     """Return whether a test file has the line that marks all of its tests as long."""
-    return path.match("test_*.py") and "pytestmark = pytest.mark.long" in path.read_text().splitlines()
+    return path.match("test_*.py") and "pytestmark = pytest.mark.long" in path.read_text("utf-8").splitlines()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -69,6 +76,24 @@ def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> 
     if is_long_file(module_path):
         module.add_marker("long")
     return module
+
+
+def reject_unexplained_skip(report: Report) -> Report:
+    """On Windows, turn a skip into a failure unless it names a POSIX feature."""
+    if IS_WINDOWS and report.skipped and POSIX_SKIP_PREFIX not in str(report.longrepr):
+        report.outcome = "failed"
+        report.longrepr = f"On Windows, skip only with needs_posix or require_posix: {report.longrepr}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return reject_unexplained_skip((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return reject_unexplained_skip((yield))
 
 
 def pytest_collection() -> None:

@@ -1,4 +1,7 @@
-"""Helpers for tests that need special capabilities. Without one, a test is skipped locally and fails in CI."""
+"""Helpers for tests that need special capabilities. Without one, a test is skipped locally and fails in CI.
+
+On Windows, a test may be skipped only for a POSIX feature that it names, with `needs_posix` or `require_posix`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,41 @@ import pytest
 REQUIRE_VARIABLE = "SPIKEMESH_REQUIRE_CHAOS"
 FAULTS_SOURCE = Path(__file__).parent / "swarm" / "store" / "faults.c"
 
+IS_WINDOWS = sys.platform == "win32"
+POSIX_SKIP_PREFIX = "needs POSIX: "
+POSIX_FEATURES = {
+    "/proc",
+    "LD_PRELOAD",
+    "a POSIX shell",
+    "device files",
+    "file names of arbitrary bytes",
+    "fork",
+    "glibc",
+    "hard links",
+    "mounts",
+    "named pipes",
+    "namespaces",
+    "permission bits",
+    "pseudo-terminals",
+    "resource limits",
+    "signals",
+    "symbolic links",
+}
+
+
+def needs_posix(feature: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test on Windows, which lacks `feature`, one of `POSIX_FEATURES`."""
+    assert feature in POSIX_FEATURES, f"{feature!r} is not in POSIX_FEATURES"
+    return pytest.mark.skipif(IS_WINDOWS, reason=POSIX_SKIP_PREFIX + feature)
+
+
+def require_posix(feature: str) -> None:
+    """Skip like `needs_posix`, from a fixture or a helper, or before an import that fails on Windows."""
+    __tracebackhide__ = True  # The skip is reported at the caller's line.
+    assert feature in POSIX_FEATURES, f"{feature!r} is not in POSIX_FEATURES"
+    if IS_WINDOWS:
+        pytest.skip(POSIX_SKIP_PREFIX + feature, allow_module_level=True)
+
 
 def skip_unsupported(reason: str) -> NoReturn:
     """Skip the test, or fail it in CI. `reason` completes a sentence that starts with "this machine"."""
@@ -27,6 +65,7 @@ def skip_unsupported(reason: str) -> NoReturn:
 @contextmanager
 def small_disk(mount_point: Path, size: str = "3m") -> Iterator[Path]:
     """Mount a small tmpfs, for tests of a full disk."""
+    require_posix("mounts")
     command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", mount_point]
     if shutil.which("mount") is None or subprocess.run(command, capture_output=True).returncode:
         skip_unsupported("may not mount a tmpfs")
@@ -42,6 +81,7 @@ def make_read_only(disk: Path) -> None:
 
 def faults_library(folder: Path) -> Path:
     """Compile `faults.c` into `folder` and return the library, for use with LD_PRELOAD."""
+    require_posix("LD_PRELOAD")
     compiler = shutil.which("gcc") or shutil.which("cc")
     if compiler is None or sys.platform != "linux":
         skip_unsupported("needs Linux and a C compiler for faults")
