@@ -24,7 +24,7 @@ from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import Preset, build_preset, load_preset
 from spikemesh.lm.train import evaluate_loss
-from spikemesh.utils.system import keep_freed_memory, peak_rss_bytes
+from spikemesh.utils.system.memory import keep_freed_memory, peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
 
 BPB = "bits per byte"

@@ -20,7 +20,7 @@ from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift
 from benchmarks.model.support.short_training import prepare_task, train
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import evaluate_loss
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
 SEEDS = (0, 1)

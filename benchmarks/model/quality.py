@@ -34,7 +34,7 @@ from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.utils.system import usable_cores
+from spikemesh.utils.system.process import usable_cores
 
 HOUR_S = 3600
 SHORT_S = 1200

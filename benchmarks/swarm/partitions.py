@@ -22,7 +22,7 @@ from benchmarks.swarm.support.emulation import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.partition_emulation import Recording, Sealers, heal, train_apart
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
 SPLITS = ((1, 1), (2, 2), (3, 1))

@@ -225,7 +225,7 @@ def join(
     """
     from spikemesh.lm.worker import prepare_training
     from spikemesh.run.join import prepare_join
-    from spikemesh.utils.system import keep_freed_memory
+    from spikemesh.utils.system.memory import keep_freed_memory
 
     arguments = {
         "data": data and encode_dataset(data),

@@ -12,7 +12,6 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     ├── DuplicateKey           another node signs with this node's key
     ├── UpdateWithheld         a worker's own update looks broken or harmful
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
-    ├── UnsupportedPlatform    the operating system is not supported (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
     ├── TicketError            a ticket or a run's folder is not usable
     │   └── ModelMismatch      the run trains another model
@@ -90,10 +89,6 @@ class MissingPackage(SpikemeshError, ImportError):
         super().__init__(
             f"{what} needs {names}, which {verb} not installed. In the spikemesh source folder, run: {command}"
         )
-
-
-class UnsupportedPlatform(SpikemeshError, ImportError):
-    """The operating system lacks POSIX features that spikemesh needs."""
 
 
 class InsufficientMemory(SpikemeshError):

@@ -32,7 +32,7 @@ from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.swarm.identity import Identity
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import TEMP_SUFFIX, temp_path
+from spikemesh.utils.system.files import TEMP_SUFFIX, temp_path
 from tests.hang import HANG_S
 from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage_file
 from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer

@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.shutdown import GracefulShutdown
-from spikemesh.utils import system
-from spikemesh.utils.system import request_huge_pages
+from spikemesh.utils.system import memory
+from spikemesh.utils.system.memory import request_huge_pages
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
 from tests.machine import skip_unsupported
@@ -34,7 +34,7 @@ PROGRAM = """
 import json, resource, sys, threading
 import torch
 from spikemesh.lm.layers import LIF
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 
 keeps = "keep" in sys.argv
 results = {"is_glibc": not keeps or keep_freed_memory()}
@@ -144,7 +144,7 @@ def test_huge_pages_are_requested_only_within_the_buffer(address: int, num_bytes
         requested.append((first.value or 0, size.value))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(system, "_libc_function", {"madvise": madvise}.get)
+        patch.setattr(memory, "find_libc_function", {"madvise": madvise}.get)
         request_huge_pages(address, num_bytes)
     page = 2 << 20
     whole = [start for start in range(0, 1 << 25, page) if address <= start and start + page <= address + num_bytes]
@@ -158,17 +158,33 @@ def test_spikes_use_huge_pages_without_allocator_settings() -> None:
     assert measure(keep=False)["spikes_huge_kib"] > 16 << 10
 
 
+def test_available_memory_respects_the_limit_of_a_container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=8_000_000))
+    monkeypatch.setattr(memory, "CGROUP", tmp_path)
+    assert memory.available_memory_bytes() == 8_000_000
+    (tmp_path / "memory.max").write_text("5000000\n")
+    (tmp_path / "memory.current").write_text("1000000\n")
+    assert memory.available_memory_bytes() == 4_000_000
+    (tmp_path / "memory.stat").write_text("anon 700000\nactive_file 100000\ninactive_file 200000\n")
+    assert memory.available_memory_bytes() == 4_300_000
+    (tmp_path / "memory.max").write_text("max\n")
+    assert memory.available_memory_bytes() == 8_000_000
+
+
 WITHOUT_LINUX_CALLS = """
 import json, os, sys, time
 import spikemesh
-from spikemesh.utils import system
+from spikemesh.utils.system import files, folders, linux, memory, process, terminal
 from spikemesh.__main__ import main
 
-# Only `system` sees another platform; torch and the standard library really do run on Linux here.
-system.sys = type("sys", (), {"platform": "darwin"})
-system.Path = lambda *parts: __import__("pathlib").Path("/nonexistent")
+# Only `system` sees macOS; torch and the standard library really do run on Linux here.
+for module in (files, folders, linux, memory, process, terminal):
+    module.sys = type("sys", (), {"platform": "darwin"})
+full_syncs = []
+files.fcntl.F_FULLFSYNC = 51
+files.fcntl.fcntl = lambda fd, command: full_syncs.append(command)
 for name in ("sched_getaffinity", "sched_setaffinity", "O_DIRECT", "O_TMPFILE", "posix_fallocate", "posix_fadvise",
-             "fdatasync", "setpriority"):
+             "fdatasync"):
     delattr(os, name)
 del time.CLOCK_BOOTTIME
 for sys.argv[1:] in json.loads(sys.argv[1]):
@@ -179,11 +195,13 @@ for sys.argv[1:] in json.loads(sys.argv[1]):
 with spikemesh.join("run", bind="127.0.0.1:0", threads=1) as node:
     node.wait()
 assert node.statistics().num_updates == 1
+assert set(full_syncs) == {51}
+assert os.getpriority(os.PRIO_PROCESS, 0) >= 10
 """
 
 
 @pytest.mark.long
-def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
+def test_commands_work_with_the_calls_of_macos(tmp_path: Path) -> None:
     inputs = [write_safetensors(tmp_path / f"{n}.safetensors", {"w": f32(n, 0, 2)}) for n in (1, 3)]
     merged = tmp_path / "merged"
     folder = tmp_path / "run"
@@ -200,14 +218,21 @@ def test_commands_work_without_linux_only_calls(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.long
-def test_windows_gets_one_sentence_that_recommends_wsl() -> None:
-    program = "import sys; sys.modules.update(fcntl=None, resource=None); from spikemesh.__main__ import main; main()"
-    result = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, timeout=HANG_S)
-    assert result.returncode == 1 and result.stderr.count("\n") == 1 and "WSL" in result.stderr
+NOT_PORTABLE = re.compile(
+    r"""
+    sys\.platform | os\.name\b | platform\.system | CDLL | WinDLL | winerror | ["']/proc/(?!self/fd/) | shlex\.quote
+    | (import|from)\ (fcntl|resource|msvcrt|winreg|termios|pwd)\b
+    | signal\.SIG(HUP|USR|KILL|PIPE|BREAK|ALRM) | start_new_session | clock_gettime
+    | os\.(sched_|posix_f|[gs]etpriority|f(data)?sync|pread|pwrite|ftruncate|sysconf|major|kill|register_at_fork|isatty)
+    | os\.(O_(DIRECT|CLOEXEC|NOFOLLOW|NONBLOCK)|gete?uid|statvfs)
+    """,
+    re.VERBOSE,
+)
 
 
-def test_no_other_module_uses_linux_only_calls() -> None:
-    calls = re.compile(r"os\.(sched_|O_DIRECT\b|posix_f|setpriority|fdatasync)|CDLL|BOOTTIME|import (fcntl|resource)\b")
-    package = Path(system.__file__).parents[1]
-    assert [path.name for path in package.rglob("*.py") if calls.search(path.read_text())] == ["system.py"]
+def test_no_other_package_depends_on_the_operating_system() -> None:
+    system = Path(memory.__file__).parent
+    others = [path for path in system.parents[1].rglob("*.py") if path.parent != system]
+    assert len(others) > 300
+    found = {str(path): NOT_PORTABLE.search(path.read_text("utf-8")) for path in others}
+    assert {name: match[0] for name, match in found.items() if match} == {}

@@ -23,7 +23,7 @@ from benchmarks.model.quality_parts.tuning import Trial, tune
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.inference import Runtime, score_documents
 from spikemesh.lm.model import read_model_file
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
 BPB = "bits per byte"

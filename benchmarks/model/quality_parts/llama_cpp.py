@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_compiled_package
 from benchmarks.edge.parts.timing import build_timer
-from spikemesh.utils.system import read_proc
+from spikemesh.utils.system.linux import read_proc
 
 PACKAGE = "llama-cpp-python==0.3.38"
 ENVIRONMENT = ROOT / "build" / "llama_cpp"

@@ -23,7 +23,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, stream_batches
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.device import select_precision
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 
 BATCH_SIZE = 4
 SEQ_LEN = 256

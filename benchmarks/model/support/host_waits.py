@@ -49,7 +49,8 @@ from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, StoredVector, encode_tiles
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import TILE_COORDINATES, Vector, iter_tiles
-from spikemesh.utils.files.scratch import Blob, Scratch, get_temp_folder
+from spikemesh.utils.files.scratch import Blob, Scratch
+from spikemesh.utils.system.folders import get_temp_folder
 from tests.support.lone_node import open_lone_node
 from tests.support.sim.fixtures import GENESIS, make_update
 

@@ -15,7 +15,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import spikemesh
-from spikemesh.utils.system import peak_rss_bytes
+from spikemesh.utils.system.memory import peak_rss_bytes
 
 BASE_MODEL = "distilbert/distilgpt2"
 BATCH_SIZE = 2

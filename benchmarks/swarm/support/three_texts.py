@@ -27,7 +27,7 @@ from spikemesh.lm.train import evaluate_loss
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
 OVERRIDES = {"train.budget_tokens": 3 * 24 * load_preset("nano").train.round_tokens}

@@ -33,7 +33,7 @@ from spikemesh.run.merged_weights import read_initial_tensors, read_records
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.progress import Progress
-from spikemesh.utils.system import peak_rss_bytes
+from spikemesh.utils.system.memory import peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
 
 if TYPE_CHECKING:

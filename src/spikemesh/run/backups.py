@@ -14,6 +14,7 @@ from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file
 
 FOLDER_NAME = "backup"
 
@@ -25,14 +26,14 @@ def get_backup_path(path: Path) -> Path:
 def read_backup(path: Path) -> bytes | None:
     """Return the content of the backup of `path`, or None if that is missing or damaged."""
     with contextlib.suppress(OSError, InvalidData):
-        return bytes(strip_checksum(get_backup_path(path).read_bytes()))
+        return bytes(strip_checksum(read_file(get_backup_path(path))))
     return None
 
 
 def read_original(path: Path) -> bytes | None:
     """Return the unverified content of `path` itself, or None if it is missing."""
     with os_errors("reading", path), contextlib.suppress(FileNotFoundError):
-        return path.read_bytes()
+        return read_file(path)
     return None
 
 
@@ -44,11 +45,11 @@ def read_with_backup(path: Path) -> bytes | None:
 
 def write_with_backup(path: Path, data: bytes) -> None:
     """Write `data` to those copies that do not have it yet. Only its owner can read a file that ends in `.key`."""
-    mode = 0o600 if path.suffix == ".key" else 0o644
+    private = path.suffix == ".key"
     backup_path = get_backup_path(path)
     if read_backup(path) != data:
         with os_errors("creating", backup_path.parent):
             make_folder(backup_path.parent)
-        write_file_atomic(backup_path, append_checksum([data]), mode=mode)
+        write_file_atomic(backup_path, append_checksum([data]), private=private)
     if read_original(path) != data:
-        write_file_atomic(path, data, mode=mode)
+        write_file_atomic(path, data, private=private)

@@ -37,7 +37,7 @@ from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import MAX_BATCH_UPDATES, compute_pool_fraction, estimate_delta_bytes
 from spikemesh.swarm.pooling.remainder import REMAINDER_BYTES
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 WEIGHT_BYTES = 4

@@ -82,7 +82,7 @@ def write_run_folder(
             with ThreadPoolExecutor(1) as thread:  # In a notebook, this thread already has an event loop.
                 thread.submit(asyncio.run, _upload_to_buckets(store, genesis, config.bucket)).result()
         for file_name, data in files.items():
-            write_file_atomic(folder.path / file_name, data, mode=0o600)
+            write_file_atomic(folder.path / file_name, data, private=True)
         folder.write_config(config)
         folder.write_genesis(genesis)
         undo.pop_all()

@@ -63,6 +63,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors
+from spikemesh.utils.system.files import read_file
 from spikemesh.utils.units import quote_path
 
 RESTORE_GENESIS = "To restore it, copy it from any other node of the run, or join with a ticket in this folder."
@@ -187,7 +188,7 @@ class RunFolder:
     def read_genesis(self) -> Genesis:
         """Read the genesis. Raise `TicketError` for an unsupported format and `StoreCorrupt` for damage."""
         with os_errors("reading", self.genesis_path):
-            data = read_backup(self.genesis_path) or self.genesis_path.read_bytes()
+            data = read_backup(self.genesis_path) or read_file(self.genesis_path)
         try:
             return decode_genesis(data)
         except UnsupportedFormat as error:

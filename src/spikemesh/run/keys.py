@@ -30,6 +30,8 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file
+from spikemesh.utils.system.folders import get_config_folder
 from spikemesh.utils.units import quote_path
 
 ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
@@ -40,8 +42,7 @@ ADDRESS_POLL_S = 1.0
 
 def get_admin_key_path(public_key: bytes) -> Path:
     """Return where this machine keeps the admin key with this public key. The file need not exist."""
-    config_home = Path(os.environ.get("XDG_CONFIG_HOME") or Path("~/.config").expanduser())
-    folder = Path(os.environ.get(ADMIN_KEYS_VARIABLE) or config_home / "spikemesh" / "admin-keys")
+    folder = Path(os.environ.get(ADMIN_KEYS_VARIABLE) or get_config_folder() / "admin-keys")
     return folder / f"{public_key.hex()[:NAME_DIGITS]}.key"
 
 
@@ -131,7 +132,7 @@ def _read_ticket_options(folder: RunFolder) -> NodeConfig:
 def write_ticket(folder: RunFolder, address: PeerAddress) -> None:
     """Save the ticket of the running node, from which other processes learn its address."""
     ticket = make_ticket(folder, [to_peer_info(address)], get_shared_invite(folder))
-    write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", mode=0o600)
+    write_file_atomic(folder.ticket_path, ticket.encode() + b"\n", private=True)
 
 
 async def keep_ticket_current(folder: RunFolder, transport: Transport) -> None:
@@ -188,7 +189,7 @@ def _list_saved_members(folder: RunFolder) -> list[PeerInfo]:
 
 def _read_saved_ticket(folder: RunFolder) -> Ticket:
     try:
-        return decode_ticket(folder.ticket_path.read_text(errors="replace"))
+        return decode_ticket(read_file(folder.ticket_path).decode(errors="replace"))
     except TicketError as error:
         raise StoreCorrupt(f"{folder.ticket_path} is damaged. Restart the node, which writes it again.") from error
 

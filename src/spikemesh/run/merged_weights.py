@@ -45,6 +45,7 @@ from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_tiles
 from spikemesh.utils.files.os_errors import corruption_error, os_errors
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.system.files import open_reader
 from spikemesh.utils.units import quote_path
 
 Result = TypeVar("Result")
@@ -166,7 +167,7 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
     layout = TensorFileLayout.from_shapes(shapes)
     if not path.is_file():
         raise StoreCorrupt(f"The initial weights are missing from {folder}.", hint=advise_download(folder))
-    with os_errors("reading", path), path.open("rb") as file:
+    with os_errors("reading", path), open_reader(path) as file:
         if (data := read_verified(path, genesis.init_hash)) is None:
             raise StoreCorrupt(f"The initial weights in {path} are damaged.", hint=advise_download(folder))
         if len(data) != layout.num_bytes or data[: len(layout.header)] != layout.header:

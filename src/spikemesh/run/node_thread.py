@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -23,6 +22,7 @@ from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
+from spikemesh.utils.system.process import run_after_fork
 
 if TYPE_CHECKING:
     from spikemesh.run.join import JoinPlan
@@ -32,7 +32,7 @@ PROGRESS_PERIOD_S = 0.5
 _RUNNING: dict[Path, NodeThread] = {}
 """The nodes of this process, by their resolved folder."""
 
-os.register_at_fork(after_in_child=_RUNNING.clear)  # A forked child does not inherit the threads.
+run_after_fork(_RUNNING.clear)  # A forked child does not inherit the threads.
 
 
 def find_node(folder: Path) -> NodeThread | None:

@@ -21,6 +21,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file, remove_file
 from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ class Pause(msgspec.Struct, frozen=True):
 def read_pause(folder: Path, now_s: float) -> Pause | None:
     """Return the pause that is in effect for the node in `folder`, or None."""
     with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        pause = msgspec.json.decode((folder / FILE_NAME).read_bytes(), type=Pause)
+        pause = msgspec.json.decode(read_file(folder / FILE_NAME), type=Pause)
         return None if pause.is_expired(now_s) else pause
     return None
 
@@ -75,7 +76,7 @@ def write_pause(folder: Path, pause: Pause | None) -> None:
         write_file_atomic(path, msgspec.json.encode(pause))
         return
     with os_errors("removing", path):
-        path.unlink(missing_ok=True)
+        remove_file(path, missing_ok=True)
 
 
 class PausePolicy:

@@ -56,6 +56,7 @@ from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import RateLimiter
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem
+from spikemesh.utils.system.files import remove_file
 from spikemesh.utils.units import format_duration, quote_path
 
 if TYPE_CHECKING:
@@ -224,7 +225,7 @@ async def _listen(
     finally:
         await transport.close()
         with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
-            folder.ticket_path.unlink(missing_ok=True)
+            remove_file(folder.ticket_path, missing_ok=True)
 
 
 def _add_buckets(node: Node, urls: Sequence[str], clients: Sequence[BucketClient]) -> None:

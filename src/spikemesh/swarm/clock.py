@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
-from spikemesh.utils.system import lower_thread_priority, uptime_s
+from spikemesh.utils.system.process import lower_priority, uptime_s
 
 Result = TypeVar("Result")
 
@@ -103,9 +103,9 @@ def make_low_priority_thread(niceness: int = NICENESS) -> ThreadPoolExecutor:
     The low priority keeps networking responsive. Sending a weight update to a peer takes about a dozen short network
     and disk operations. If training had normal priority, each operation would have to wait for a free core.
 
-    Only Linux has per-thread priorities, so on other systems the thread has normal priority.
+    On Windows and macOS, the whole process gets the low priority.
     """
-    return ThreadPoolExecutor(1, thread_name_prefix="training", initializer=lower_thread_priority, initargs=(niceness,))
+    return ThreadPoolExecutor(1, thread_name_prefix="training", initializer=lower_priority, initargs=(niceness,))
 
 
 async def run_inline(work: Callable[..., Result], /, *args: Any) -> Result:

@@ -16,6 +16,7 @@ from blake3 import blake3
 from spikemesh.errors import StoreCorrupt
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -55,7 +56,7 @@ class Identity:
         with os_errors("reading", path):
             if not path.exists():
                 return None
-            secret = path.read_bytes()
+            secret = read_file(path)
         if len(secret) != SECRET_BYTES:
             raise StoreCorrupt(
                 f"{path} has {len(secret)} bytes, but a key has {SECRET_BYTES}. Restore the file from a backup, or "
@@ -65,7 +66,7 @@ class Identity:
 
     def save(self, path: Path) -> None:
         """Write the private key to a file that only its owner can read."""
-        write_file_atomic(path, self.secret, mode=0o600)
+        write_file_atomic(path, self.secret, private=True)
 
     @classmethod
     def load_or_create(cls, folder: Path) -> Identity:

@@ -6,6 +6,6 @@ Modules:
     files: Atomic writes, locks and readable I/O errors.
     hardware: Describes the machine that a result was measured on.
     progress: The interface through which long tasks report their progress.
-    system: The calls that only some operating systems have.
+    system: Everything that differs between Linux, Windows and macOS.
     units: Formats sizes and durations.
 """

@@ -8,7 +8,8 @@ import platform
 
 import msgspec
 
-from spikemesh.utils.system import read_proc
+from spikemesh.utils.system.memory import total_memory_bytes
+from spikemesh.utils.system.process import read_cpu_name
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,9 +25,9 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 def detect_hardware() -> Hardware:
     """Return a description of this machine."""
     return Hardware(
-        cpu=_read_cpu_name(),
+        cpu=read_cpu_name(),
         cores=os.cpu_count() or 1,
-        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        memory_bytes=total_memory_bytes(),
         python=platform.python_version(),
         torch=importlib.metadata.version("torch"),
     )
@@ -38,10 +39,4 @@ def get_device_name(device: str) -> str:
         import torch
 
         return torch.cuda.get_device_name()
-    return "Apple GPU" if device == "mps" else _read_cpu_name()
-
-
-def _read_cpu_name() -> str:
-    lines = read_proc("cpuinfo").splitlines()
-    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return next(names, platform.processor() or platform.machine())
+    return "Apple GPU" if device == "mps" else read_cpu_name()

@@ -1,9 +1,10 @@
 """Format counts, sizes, durations and paths for display, and convert losses to the unit that users see."""
 
 import math
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from spikemesh.utils.system.terminal import quote_argument
 
 ID_DIGITS = 10
 """Keys, digests and the ids of updates are shown with this many hex digits."""
@@ -74,7 +75,7 @@ def format_duration(seconds: float) -> str:
 
 def quote_path(path: object) -> str:
     """Quote a path for use in a shell command that the user may copy."""
-    return shlex.quote(str(path))
+    return quote_argument(str(path))
 
 
 def nats_to_bits(nats: float) -> float:

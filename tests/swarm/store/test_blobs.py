@@ -178,8 +178,8 @@ def test_open_rejects_a_regular_file(folder: Path) -> None:
 def test_atomic_write_replaces_file_and_sets_mode(folder: Path) -> None:
     folder.mkdir()
     path = folder / "identity.key"
-    write_file_atomic(path, b"old", mode=0o600)
-    write_file_atomic(path, b"new", mode=0o600)
+    write_file_atomic(path, b"old", private=True)
+    write_file_atomic(path, b"new", private=True)
     assert path.read_bytes() == b"new"
     assert path.stat().st_mode & 0o777 == 0o600
     assert list(folder.iterdir()) == [path]

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from spikemesh.errors import StoreError
 from spikemesh.swarm.store import Store
-from spikemesh.utils.files.lock import is_locked, is_unused, parse_unsafe_filesystem
+from spikemesh.utils.files.lock import find_unsafe_filesystem, is_locked, is_unused
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -28,15 +28,19 @@ MOUNTS = """\
     ("device", "expected"),
     [((8, 1), None), ((0, 40), None), ((0, 41), "nfs"), ((0, 42), None), ((0, 43), "cifs"), ((0, 44), "fuse.sshfs")],
 )
-def test_file_systems_with_local_only_locks_are_detected(device: tuple[int, int], expected: str | None) -> None:
-    assert parse_unsafe_filesystem(MOUNTS, *device) == expected
+def test_file_systems_with_local_only_locks_are_detected(
+    device: tuple[int, int], expected: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.utils.system.files.read_proc", lambda _: MOUNTS)
+    folder = SimpleNamespace(stat=lambda: SimpleNamespace(st_dev=os.makedev(*device)))
+    assert find_unsafe_filesystem(folder) == expected
 
 
 def test_file_system_without_locks_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def no_locks(*_: Any) -> None:
+    def no_locks(*_: Any, **__: Any) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
-    monkeypatch.setattr(fcntl, "flock", no_locks)
+    monkeypatch.setattr("spikemesh.utils.files.lock.try_lock", no_locks)
     with pytest.raises(StoreError, match="does not support locks"):
         Store.open(tmp_path)
     assert (tmp_path / "lock").exists() and not is_locked(tmp_path)

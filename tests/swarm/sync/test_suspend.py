@@ -60,7 +60,7 @@ class SuspendableTime:
 def fake_time(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> SuspendableTime:
     fake_time = SuspendableTime(timers_run=request.param)
     monkeypatch.setattr(clock, "time", fake_time)
-    monkeypatch.setattr("spikemesh.utils.system.time", fake_time)
+    monkeypatch.setattr("spikemesh.utils.system.process.time", fake_time)
     return fake_time
 
 

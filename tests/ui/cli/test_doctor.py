@@ -28,7 +28,6 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli.commands.doctor import machine, network
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
-from spikemesh.utils.system import available_memory_bytes
 from tests.hang import HANG_S
 from tests.machine import make_read_only, small_disk
 from tests.volunteers.join import create_fake_run
@@ -109,20 +108,9 @@ def test_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_too_little_memory(tmp_path: Path) -> None:
+def test_too_little_memory() -> None:
     assert machine.check_memory(300_000_000).state == "error"
     assert machine.check_memory(2_000_000_000).state == "ok"
-    (tmp_path / "proc").mkdir()
-    (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable:    8000 kB\n")
-    assert available_memory_bytes(tmp_path) == 8000 * 1024
-    (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
-    (tmp_path / "sys/fs/cgroup/memory.max").write_text("5000000\n")
-    (tmp_path / "sys/fs/cgroup/memory.current").write_text("1000000\n")
-    assert available_memory_bytes(tmp_path) == 4_000_000
-    (tmp_path / "sys/fs/cgroup/memory.stat").write_text("anon 700000\nactive_file 100000\ninactive_file 200000\n")
-    assert available_memory_bytes(tmp_path) == 4_300_000
-    (tmp_path / "sys/fs/cgroup/memory.max").write_text("max\n")
-    assert available_memory_bytes(tmp_path) == 8000 * 1024
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from blake3 import blake3
 from spikemesh.checkpoint.io.filenames import INDEX, WEIGHT_SUFFIXES
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import NO_FOLLOW, NO_WAIT, open_file
 
 MAX_FILES = 1000
 MAX_FILE_BYTES = 128 << 20
@@ -60,7 +61,7 @@ class AuxFile:
     def iter_chunks(self) -> Iterator[bytes]:
         """Yield the file's contents. Raise `InvalidData` if its type or size has changed since the scan."""
         with os_errors("reading", self.path):
-            fd = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+            fd = open_file(self.path, os.O_RDONLY | NO_FOLLOW | NO_WAIT)
             try:
                 status = os.fstat(fd)
                 if not stat.S_ISREG(status.st_mode) or status.st_size != self.size_bytes:

@@ -12,6 +12,7 @@ from spikemesh.errors import InvalidData
 from spikemesh.kernels import ALL_DTYPES
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import read_header
+from spikemesh.utils.system.files import open_file, read_at, read_into
 
 ELEMENT_BYTES = {name: dtype.size_bytes for name, dtype in ALL_DTYPES.items()}
 
@@ -20,12 +21,12 @@ def open_safetensors(path: Path) -> Checkpoint:
     """Open a safetensors file. Raise `InvalidData` if it is truncated, corrupt or has an unsupported dtype."""
     stamp = FileStamp.read(path)
     with os_errors("opening", path):
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = open_file(path, os.O_RDONLY)
     with ExitStack() as stack:
         stack.callback(os.close, fd)
         try:
             with os_errors("reading", path):
-                header = read_header(lambda offset, length: os.pread(fd, length, offset), stamp.size, ELEMENT_BYTES)
+                header = read_header(partial(read_at, fd), stamp.size, ELEMENT_BYTES)
         except InvalidData as error:
             raise InvalidData(
                 f"{path} is not a valid safetensors file ({error}). Download or copy it again."
@@ -46,7 +47,7 @@ def _read_exactly(path: Path, fd: int, offset: int, start: int, out: memoryview)
     done = 0
     with os_errors("reading", path):
         while done < len(out):
-            count = os.preadv(fd, [out[done:]], offset + start + done)
+            count = read_into(fd, offset + start + done, out[done:])
             if count == 0:
                 raise InvalidData(f"{path} was truncated after it was opened: it ends at byte {offset + start + done}.")
             done += count

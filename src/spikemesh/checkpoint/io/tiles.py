@@ -16,7 +16,7 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.utils.system import usable_cores
+from spikemesh.utils.system.process import usable_cores
 
 Bytes = npt.NDArray[np.uint8]
 

@@ -31,11 +31,24 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import TensorInfo
 from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Bytes
 from spikemesh.errors import CheckpointError, InvalidData, StoreError
-from spikemesh.utils.files.atomic import TEMP_SUFFIX, fsync_path, remove_abandoned, temp_path
+from spikemesh.utils.files.atomic import remove_abandoned
 from spikemesh.utils.files.lock import mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
-from spikemesh.utils.system import available_memory_bytes, open_direct, preallocate, swap_paths
+from spikemesh.utils.system.files import (
+    TEMP_SUFFIX,
+    open_direct,
+    open_file,
+    preallocate,
+    remove_file,
+    rename,
+    swap_paths,
+    sync_file,
+    sync_path,
+    temp_path,
+    write_at,
+)
+from spikemesh.utils.system.memory import available_memory_bytes
 
 PAGE_CACHE_FRACTION = 0.25
 """Outputs larger than this fraction of the available memory bypass the page cache."""
@@ -46,7 +59,7 @@ class OutputFile:
 
     def __init__(self, path: Path, size: int, *, direct: bool) -> None:
         self.path = path
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        self._fd = open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             preallocate(self._fd, size)
         except BaseException:
@@ -67,15 +80,15 @@ class OutputFile:
         direct_fd = self._direct_fd
         if direct_fd is None or not aligned or last <= first:
             with self._write_lock:
-                _write_all(self._fd, offset, data)
+                write_at(self._fd, offset, data.data)
             return
-        _write_all(self._fd, offset, data[:first])
+        write_at(self._fd, offset, data[:first].data)
         self._write_pages(direct_fd, offset + first, data[first:last])
-        _write_all(self._fd, offset + last, data[last:])
+        write_at(self._fd, offset + last, data[last:].data)
 
     def _write_pages(self, fd: int, offset: int, pages: Bytes) -> None:
         try:
-            _write_all(fd, offset, pages)
+            write_at(fd, offset, pages.data)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
@@ -83,24 +96,16 @@ class OutputFile:
             # descriptor, so it stays open until `close`.
             self._direct_fd = None
             self._retired_fd = fd
-            _write_all(self._fd, offset, pages)
+            write_at(self._fd, offset, pages.data)
 
     def sync(self) -> None:
         """Flush the file to disk."""
-        os.fsync(self._fd)
+        sync_file(self._fd)
 
     def close(self) -> None:
         for fd in (self._fd, self._direct_fd, self._retired_fd):
             if fd is not None:
                 os.close(fd)
-
-
-def _write_all(fd: int, offset: int, data: Bytes) -> None:
-    rest = data.data
-    while len(rest):
-        count = os.pwrite(fd, rest, offset)
-        rest = rest[count:]
-        offset = offset + count
 
 
 @dataclass(frozen=True)
@@ -226,9 +231,9 @@ class CheckpointWriter:
                 _require_readable(file.path, entries, metadata)
             if not self._is_file:
                 self._finish_folder(aux_updates, durable)
+            self._close()  # Windows cannot rename a folder in which a file is open.
             self._rename()
-            fsync_path(self.out.parent)
-        self._close()
+            sync_path(self.out.parent)
 
     def _copy_aux_files(self) -> None:
         """Copy the auxiliary files. Doing so before the merge runs reveals an unreadable file early."""
@@ -252,7 +257,7 @@ class CheckpointWriter:
             folders = {parent for name in written for parent in (self._temporary / name).parents}
             inside = [folder for folder in folders if folder.is_relative_to(self._temporary)]
             for path in (*(self._temporary / name for name in written), *inside, self._temporary):
-                fsync_path(path)
+                sync_path(path)
 
     def _rename(self) -> None:
         """Move the output to its final path, replacing whatever is there.
@@ -261,24 +266,25 @@ class CheckpointWriter:
         If the file system cannot swap paths, the old output is moved aside first.
         """
         if self._is_file and not self.out.is_dir():
-            self._temporary.replace(self.out)
+            rename(self._temporary, self.out)
             return
         if path_exists(self.out) and swap_paths(self._temporary, self.out):
             return  # The old output now has the temporary name, and `discard` deletes it.
         try:
             if path_exists(self.out):
-                self.out.rename(self._backup)
-            self._temporary.rename(self.out)
+                rename(self.out, self._backup)
+            rename(self._temporary, self.out)
         except BaseException:
             if path_exists(self._backup) and not path_exists(self.out):
-                self._backup.rename(self.out)
+                rename(self._backup, self.out)
             raise
 
     def discard(self) -> None:
         """Close all files and delete the temporary ones. A finished output is not affected."""
         self._close()
         _remove(self._temporary)
-        _remove(self._backup)
+        if path_exists(self.out):  # Otherwise the old output could not be moved back, and this is its only copy.
+            _remove(self._backup)
 
     def _close(self) -> None:
         for file, _ in self._files:
@@ -309,7 +315,7 @@ def _remove(path: Path) -> None:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
-            path.unlink(missing_ok=True)
+            remove_file(path)
 
 
 def _split_into_shards(tensors: Sequence[TensorInfo], shard_bytes: int | None) -> list[list[TensorInfo]]:

@@ -9,8 +9,8 @@ back, so a state that was computed from discarded weights is never found again.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 from spikemesh.errors import InvalidData
@@ -19,6 +19,7 @@ from spikemesh.swarm.codec.checksum import append_checksum, verify_file
 from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader, read_at, remove_file
 
 
 class SavedStates:
@@ -48,15 +49,15 @@ class SavedStates:
     def delete_others(self, seq: int) -> None:
         with os_errors("cleaning up", self._folder):
             for path in set(self._folder.glob("*.safetensors")) - {self.get_path(seq)}:
-                path.unlink(missing_ok=True)
+                remove_file(path, missing_ok=True)
 
 
 @contextlib.contextmanager
 def open_state(path: Path) -> Iterator[Mapping[str, Vector]]:
     """Open a saved state, whose vectors stay on disk. Raise `InvalidData` if it is damaged."""
     num_bytes = verify_file(path)
-    with os_errors("reading", path), path.open("rb") as file:
-        state = open_vectors(lambda offset, length: os.pread(file.fileno(), length, offset), num_bytes)
+    with os_errors("reading", path), open_reader(path) as file:
+        state = open_vectors(partial(read_at, file.fileno()), num_bytes)
         if not all(map(is_finite, state.values())):
             raise InvalidData("it contains NaN or infinity")
         yield state

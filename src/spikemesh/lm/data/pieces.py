@@ -21,6 +21,7 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader, remove_file
 
 MAX_CACHE_BYTES = 2 * 10**9
 """The cache stays below this size, because a piece and the pieces that a stream keeps open are limited."""
@@ -65,7 +66,7 @@ class PieceCache:
                 return text
         with os_errors("creating", self._folder):
             make_folder(self._folder)
-        write_file_atomic(path, self._encode_piece(index), mode=0o600)  # The text may be private.
+        write_file_atomic(path, self._encode_piece(index), private=True)  # The text may be private.
         self.reader.check_mostly_usable()
         with os_errors("reading", path):
             return _open_piece(path)[0]
@@ -80,7 +81,7 @@ class PieceCache:
                 if path.suffix == f".{self.id}" and num_bytes <= spare_bytes:
                     spare_bytes -= num_bytes
                 else:
-                    path.unlink()
+                    remove_file(path)
 
     def explain_emptiness(self) -> DataError:
         return self.reader.explain_emptiness()
@@ -104,7 +105,7 @@ class PieceCache:
 
 def _open_piece(path: Path) -> tuple[ConcatenatedText, bool]:
     """Return a cached piece, and whether all of its files could be read. Raise `ValueError` if it is damaged."""
-    with path.open("rb") as file:
+    with open_reader(path) as file:
         trailer_offset = file.seek(-TRAILER.size, 2)
         num_documents, is_complete = TRAILER.unpack(file.read())
         index_bytes = 8 * (num_documents + 1)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from spikemesh.utils.system import request_huge_pages
+from spikemesh.utils.system.memory import request_huge_pages
 
 
 def is_feature_major(x: Tensor) -> bool:

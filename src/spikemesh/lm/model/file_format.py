@@ -28,6 +28,7 @@ from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
+from spikemesh.utils.system.files import open_reader
 
 MODEL_FILE_NAME = "model.safetensors"
 """The name of the model file in a folder."""
@@ -49,7 +50,7 @@ def read_model_file(path: Path) -> ModelWeights:
             f"there is no model file at {file_path}.",
             hint="If this is a run's folder, save its model first with `spikemesh export FOLDER -o model.safetensors`.",
         )
-    with os_errors("reading", file_path), file_path.open("rb") as file:
+    with os_errors("reading", file_path), open_reader(file_path) as file:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
     try:
         arrays = view_weights(data)

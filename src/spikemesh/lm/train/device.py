@@ -30,7 +30,7 @@ from spikemesh.lm.train.memory import (
 from spikemesh.lm.train.quantized_moments import import_kernels
 from spikemesh.lm.train.step import next_token_loss
 from spikemesh.run.capacity import estimate_host_bytes
-from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}

@@ -24,7 +24,7 @@ from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.layout import ModelLayout, Role
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 
 USABLE_FRACTION = 0.85
 """The part of the free memory that a plan may use. The rest is left for fragmentation and library workspaces."""

@@ -28,6 +28,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.lock import folder_lock, is_locked
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file, remove_file, rename
 from spikemesh.utils.units import quote_path
 
 POLL_S = 0.1
@@ -50,13 +51,16 @@ async def serve_commands(node: Node, folder: RunFolder) -> None:
         _delete_if_abandoned(path.parent)
     async with asyncio.TaskGroup() as group:  # Each command has its own task, so that a sync cannot delay a ban.
         while True:
-            with contextlib.suppress(FileNotFoundError):  # A sender has withdrawn its request, or has the reply.
+            # A sender may withdraw its request or take the reply meanwhile, and a virus scanner may hold a file.
+            with contextlib.suppress(FileNotFoundError, PermissionError):
                 for reply in list(folder.commands_path.glob("*/reply")):
                     _delete_if_abandoned(reply.parent)
                 for request in sorted(folder.commands_path.glob("*/request")):
                     if not _delete_if_abandoned(request.parent):
-                        running = request.rename(request.with_name("running"))
-                        group.create_task(_answer(node, folder, running, running.read_bytes()))
+                        command = read_file(request)
+                        running = request.with_name("running")
+                        rename(request, running)
+                        group.create_task(_answer(node, folder, running, command))
             await node.clock.sleep(2 * POLL_S)
 
 
@@ -106,7 +110,7 @@ def _wait_for_reply(folder: RunFolder, subfolder: Path) -> Reply | None:
     while folder.is_running and request.exists() and time.monotonic() < end_s:
         time.sleep(POLL_S)
     with contextlib.suppress(FileNotFoundError):
-        request.unlink()  # This succeeds only if the node has not claimed the request.
+        remove_file(request)  # This succeeds only if the node has not claimed the request.
         if not folder.is_running:
             return None
         raise ModerationError(
@@ -123,7 +127,7 @@ def _wait_for_reply(folder: RunFolder, subfolder: Path) -> Reply | None:
             hint=f"Check whether it took effect with `spikemesh admin log {quote_path(folder.path)}`, or check "
             f"the members with `spikemesh admin members {quote_path(folder.path)}`.",
         )
-    result = msgspec.msgpack.decode(reply.read_bytes(), type=Reply | _Refusal)
+    result = msgspec.msgpack.decode(read_file(reply), type=Reply | _Refusal)
     if isinstance(result, _Refusal):
         raise ModerationError(result.problem, hint=result.hint)
     return cast("Reply", result)

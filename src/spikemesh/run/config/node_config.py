@@ -36,6 +36,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import REPO_ID, is_remote_dataset
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.system.files import read_file
 from spikemesh.utils.units import quote_path
 
 VERSION = 1
@@ -254,7 +255,7 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
     with os_errors("reading", path):
         if not path.exists():
             return NodeConfig()
-        data = to_utf8(path.read_bytes())
+        data = to_utf8(read_file(path))
 
     def blank_unless_needed(entry: re.Match[str]) -> str:
         if entry[1] == "version" or is_needed(entry[1]):

@@ -29,7 +29,7 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
 from spikemesh.swarm.sync.peers import Peer
 from spikemesh.swarm.transport import Route
-from spikemesh.utils.system import peak_rss_bytes
+from spikemesh.utils.system.memory import peak_rss_bytes
 
 MAX_LISTED = 16
 """The maximum number of peers, of workers and of screened guests that are listed individually."""

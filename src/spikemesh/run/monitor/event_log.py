@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.notices import Notice
+from spikemesh.utils.system.files import rename
 
 LOG_NAME = "events.jsonl"
 ROTATED_LOG_NAME = "events.older.jsonl"
@@ -21,7 +22,7 @@ def log_event(folder: Path, event: Notice, max_bytes: int = MAX_LOG_BYTES) -> No
     path = folder / LOG_NAME
     with contextlib.suppress(OSError, UnicodeError):
         if path.exists() and path.stat().st_size >= max_bytes:
-            path.replace(folder / ROTATED_LOG_NAME)
+            rename(path, folder / ROTATED_LOG_NAME)
         with path.open("ab") as file:
             file.write(encode_event(event))
 

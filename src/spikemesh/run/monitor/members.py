@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from spikemesh.run.admin.history import Member
+from spikemesh.utils.system.files import read_file
 
 Value = TypeVar("Value")
 
@@ -34,5 +35,5 @@ class MemberList(msgspec.Struct, frozen=True, kw_only=True):
 def read_json(path: Path, kind: type[Value]) -> Value | None:
     """Return the content of a file that is only displayed, or None if it is missing or damaged."""
     with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return msgspec.json.decode(read_file(path), type=kind)
     return None

@@ -14,6 +14,7 @@ import msgspec
 
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.system.files import read_file
 from spikemesh.utils.units import ID_DIGITS
 
 Line = TypeVar("Line")
@@ -107,7 +108,7 @@ def thin_samples(samples: Sequence[Sample]) -> list[Sample]:
 def read_metrics_log(folder: Path) -> list[Sample]:
     """Return the samples in `folder`, oldest first. Damaged lines are skipped, and a missing file has no samples."""
     try:
-        return [*decode_lines((folder / FILE_NAME).read_bytes(), Sample)]
+        return [*decode_lines(read_file(folder / FILE_NAME), Sample)]
     except OSError:
         return []
 

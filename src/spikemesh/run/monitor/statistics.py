@@ -20,6 +20,7 @@ from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import read_file
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, nats_to_bits
 
 if TYPE_CHECKING:  # `crdt` imports numpy, which would double the time of `spikemesh status`.
@@ -365,7 +366,7 @@ def read_statistics(folder: Path) -> NodeStatistics | None:
     """Return the statistics last saved in `folder`, or None if the file is missing or invalid."""
     path = folder / STATUS_NAME
     with os_errors("reading", path), contextlib.suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
-        return msgspec.json.decode(path.read_bytes(), type=NodeStatistics)
+        return msgspec.json.decode(read_file(path), type=NodeStatistics)
     return None
 
 

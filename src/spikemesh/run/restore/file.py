@@ -19,7 +19,6 @@ history has been replaced.
 from __future__ import annotations
 
 import contextlib
-import os
 import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -51,9 +50,10 @@ from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import compute_chunk_sizes
-from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, temp_path
+from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.system.files import rename, sync_file, sync_path, temp_path
 from spikemesh.utils.units import quote_path
 
 MEMBER_OVERHEAD_BYTES = 512
@@ -78,9 +78,9 @@ def write_point(path: Path, replica: Replica, max_records_bytes: int) -> None:
                     for name, data in _iter_members(get_run_folder(path), replica, max_records_bytes):
                         archive.writestr(zipfile.ZipInfo(name), data)
                 file.flush()
-                os.fsync(file.fileno())
-            temp.replace(path)
-            fsync_path(path.parent)
+                sync_file(file.fileno())
+            rename(temp, path)
+            sync_path(path.parent)
     finally:
         discard(temp)
 

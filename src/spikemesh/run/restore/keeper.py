@@ -39,6 +39,7 @@ from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.utils.files.atomic import remove_temp_files
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import remove_file
 from spikemesh.utils.units import quote_path
 
 POLL_S = 60.0
@@ -200,4 +201,4 @@ class RestoreKeeper:
 def _delete(points: Sequence[RestorePoint]) -> None:
     for point in points:
         with os_errors("deleting", point.path):
-            point.path.unlink(missing_ok=True)
+            remove_file(point.path, missing_ok=True)

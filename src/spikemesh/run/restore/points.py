@@ -26,8 +26,8 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import StoreCorrupt, TicketError
-from spikemesh.utils.files.atomic import fsync_path
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader, rename, sync_path
 
 FOLDER_NAME = "restore-points"
 SUMMARY = "summary.json"
@@ -91,8 +91,8 @@ class RestorePoint:
         """Pin or release this point by renaming its file, and return it under the new name."""
         renamed = replace(self, is_pinned=is_pinned)
         with os_errors("renaming", self.path):
-            self.path.rename(renamed.path)
-            fsync_path(renamed.path.parent)
+            rename(self.path, renamed.path)
+            sync_path(renamed.path.parent)
         return renamed
 
 
@@ -205,7 +205,7 @@ def find_expired(points: Sequence[RestorePoint], periods_s: Sequence[int]) -> li
 @contextlib.contextmanager
 def open_point(path: Path) -> Iterator[zipfile.ZipFile]:
     """Open a restore point's file. Whatever shows it to be damaged inside the block becomes `StoreCorrupt`."""
-    with os_errors("reading", path), path.open("rb") as file:
+    with os_errors("reading", path), open_reader(path) as file:
         try:
             with zipfile.ZipFile(file) as archive:
                 yield archive

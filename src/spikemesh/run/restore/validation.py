@@ -18,8 +18,9 @@ from spikemesh.run.restore.file import compute_max_sum_bytes, open_sum, read_poi
 from spikemesh.run.restore.points import FOLDER_NAME, make_damage_error
 from spikemesh.swarm.codec import decode_decision, decode_manifest, decode_record, max_buffer_bytes
 from spikemesh.swarm.crdt import Genesis, RecordSet
-from spikemesh.utils.files.atomic import discard, make_folder, temp_path
+from spikemesh.utils.files.atomic import discard, make_folder
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader, temp_path
 from spikemesh.utils.units import format_bytes, quote_path
 
 MAX_RECORDS_BYTES = 1 << 30
@@ -51,7 +52,7 @@ def import_point(folder: RunFolder, path: Path) -> str:
     validate_point(path, genesis, folder.path)
 
     # The name follows from the content, so a second file cannot replace one whose preview awaits confirmation.
-    with os_errors("reading", path), path.open("rb") as file:
+    with os_errors("reading", path), open_reader(path) as file:
         file_hash = hashlib.file_digest(file, "sha256").hexdigest()
     copy = points_folder / f"received-{file_hash[:16]}.zip"
     temp = temp_path(copy)

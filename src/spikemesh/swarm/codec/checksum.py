@@ -12,6 +12,7 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader
 
 CHECKSUM_BYTES = 32
 READ_BYTES = 1 << 20
@@ -29,7 +30,7 @@ def append_checksum(parts: Iterable[bytes | memoryview]) -> Iterator[bytes | mem
 def verify_file(path: Path) -> int:
     """Return the size of the file's content, which is read in pieces. Raise `InvalidData` if it is damaged."""
     state = blake3()
-    with os_errors("reading", path), path.open("rb") as file:
+    with os_errors("reading", path), open_reader(path) as file:
         num_bytes = path.stat().st_size - CHECKSUM_BYTES
         for offset in range(0, num_bytes, READ_BYTES):
             state.update(file.read(min(READ_BYTES, num_bytes - offset)))

@@ -10,7 +10,6 @@ a large store opens quickly, most of its subfolders are scanned later, but alway
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import os
 import re
@@ -22,9 +21,10 @@ from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.store.writer import BlobWriter, open_temp_blob
-from spikemesh.utils.files.atomic import discard, fsync_path, make_folder, move_into, remove_temp_files, write_temp_file
+from spikemesh.utils.files.atomic import discard, make_folder, move_into, remove_temp_files, write_temp_file
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Blob, map_file
+from spikemesh.utils.system.files import is_bad_sector, open_reader, remove_file, rename, sync_path
 
 HASH_BYTES = 32
 
@@ -63,7 +63,7 @@ class BlobStore:
             self._unsynced = self._subfolders.copy()
             self._unscanned = self._subfolders.copy()
             self._scan_some()
-            fsync_path(folder)
+            sync_path(folder)
 
     @property
     def total_bytes(self) -> int:
@@ -99,7 +99,7 @@ class BlobStore:
         try:
             with os_errors("writing", path), self._lock:
                 self._make_subfolder(path.parent)
-                self._publish(temp_path, path, num_bytes)
+                self._publish(temp_path, digest, num_bytes)
         except BaseException:
             discard(temp_path)
             raise
@@ -144,7 +144,7 @@ class BlobStore:
         if offset < 0 or length < 0:
             raise ValueError(f"offset and length must not be negative: {offset}, {length}")
         path = self._path(digest)
-        with _reading(path, digest), path.open("rb") as file:
+        with _reading(path, digest), open_reader(path) as file:
             file.seek(offset)
             return file.read(length)
 
@@ -153,9 +153,7 @@ class BlobStore:
         path = self._path(digest)
         with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
             self._scan(path.parent)
-            num_bytes = path.stat().st_size
-            path.unlink()
-            self._total_bytes -= num_bytes
+            self._remove(path)
 
     def set_aside(self, digest: bytes) -> None:
         """Move a blob to `corrupt_folder` instead of deleting it, so that the user can still recover it."""
@@ -203,7 +201,7 @@ class BlobStore:
                 self._make_subfolder(path.parent)
             temp_path = write_temp_file(path, data)
             with self._lock:
-                self._publish(temp_path, path, len(data))
+                self._publish(temp_path, digest, len(data))
 
     def _get_durable_size(self, path: Path) -> int | None:
         """Return a blob's size after syncing its directory entry, or None if it does not exist."""
@@ -216,7 +214,7 @@ class BlobStore:
 
     def _sync_subfolder(self, subfolder: Path) -> None:
         if subfolder.name in self._unsynced:
-            fsync_path(subfolder)
+            sync_path(subfolder)
             self._unsynced.discard(subfolder.name)
 
     def _make_subfolder(self, subfolder: Path) -> None:
@@ -224,21 +222,28 @@ class BlobStore:
         if subfolder.name not in self._subfolders:
             with contextlib.suppress(FileExistsError):
                 subfolder.mkdir()
-            fsync_path(self._folder)
+            sync_path(self._folder)
             self._subfolders.add(subfolder.name)
 
-    def _publish(self, temp_path: Path, path: Path, num_bytes: int) -> None:
+    def _publish(self, temp_path: Path, digest: bytes, num_bytes: int) -> None:
         """Rename a synced temporary file to the blob's final path, and sync the directory."""
+        path = self._path(digest)
         try:
-            # The file may already exist, either because another thread wrote it or because it is damaged.
-            replaced_bytes = path.stat().st_size if path.exists() else 0
-            temp_path.replace(path)
-        except OSError:
+            # The file may exist already, and may be mapped. Windows can delete such a file, but cannot replace it.
+            if path.exists() and read_verified(path, digest) is None:
+                self._remove(path)
+            if not path.exists():
+                rename(temp_path, path)
+                self._total_bytes += num_bytes
+        finally:
             discard(temp_path)
-            raise
-        self._total_bytes += num_bytes - replaced_bytes
         self._unsynced.add(path.parent.name)
         self._sync_subfolder(path.parent)
+
+    def _remove(self, path: Path) -> None:
+        num_bytes = path.stat().st_size
+        remove_file(path)
+        self._total_bytes -= num_bytes
 
     def _set_aside(self, path: Path) -> None:
         self._scan(path.parent)
@@ -254,7 +259,7 @@ def read_verified(path: Path, digest: bytes) -> Blob | None:
         OSError: The file cannot be read for another reason.
     """
     try:
-        with path.open("rb") as file:
+        with open_reader(path) as file:
             if os.fstat(file.fileno()).st_size <= MAX_HEAP_BYTES:
                 data = file.read()
                 return data if blake3(data).digest() == digest else None
@@ -262,7 +267,7 @@ def read_verified(path: Path, digest: bytes) -> Blob | None:
             is_intact = hashlib.file_digest(file, blake3).digest() == digest  # type: ignore[arg-type]
             return map_file(file.fileno()) if is_intact else None
     except OSError as error:
-        if error.errno == errno.EIO:
+        if is_bad_sector(error):
             return None
         raise
 

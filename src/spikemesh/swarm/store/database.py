@@ -17,8 +17,8 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from spikemesh.errors import StoreError
-from spikemesh.utils.files.atomic import fsync_path
 from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_errors
+from spikemesh.utils.system.files import sync_path
 
 FILE_NAME = "node.sqlite"
 
@@ -63,7 +63,7 @@ class Database:
             if wal_path.exists():
                 # A killed process may have written commits to the write-ahead log without syncing them to disk. Sync
                 # them before SQLite reads them, so that a power failure cannot undo data that this node has used.
-                fsync_path(wal_path)
+                sync_path(wal_path)
         with sqlite_errors("opening", path):
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0)
             try:
@@ -81,6 +81,7 @@ class Database:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves the commits in the drive's own cache.
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         self.is_new = version == 0 and not _read_schema(connection)
         if not self.is_new:

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_errors
+from spikemesh.utils.system.files import remove_file
 
 FILE_NAME = "history.sqlite"
 
@@ -57,7 +58,7 @@ class DiskKeyTable:
         with self._lock, os_errors("deleting", self._path):
             self._disconnect()
             for path in (self._path.with_name(f"{self._path.name}-wal"), self._path):
-                path.unlink(missing_ok=True)
+                remove_file(path, missing_ok=True)
 
     def close(self) -> None:
         with self._lock:

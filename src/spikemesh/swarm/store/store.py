@@ -18,9 +18,10 @@ from spikemesh.swarm.store.blobs import BlobStore
 from spikemesh.swarm.store.database import FILE_NAME, Database, compute_checksum, read_records, read_value
 from spikemesh.swarm.store.index import FILE_NAME as INDEX_NAME
 from spikemesh.swarm.store.index import DiskKeyTable
-from spikemesh.utils.files.atomic import fsync_path, make_folder, move_into, remove_temp_files
+from spikemesh.utils.files.atomic import make_folder, move_into, remove_temp_files
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import sync_path
 
 CORRUPT_FOLDER_NAME = "corrupt"
 """The subfolder to which damaged files are moved. Nothing reads or deletes them."""
@@ -73,7 +74,7 @@ class Store:
             make_folder(folder)
             if not path.exists():  # An earlier process may have created the folder and died before syncing it.
                 with contextlib.suppress(PermissionError):  # The parent folder may not be readable.
-                    fsync_path(folder.parent)
+                    sync_path(folder.parent)
         with contextlib.ExitStack() as resources:
             resources.enter_context(folder_lock(folder))
             with os_errors("opening", folder):
@@ -82,7 +83,7 @@ class Store:
                 pieces = BlobStore(folder / "pieces", folder / CORRUPT_FOLDER_NAME)
                 database = _open_or_replace(path) if repair else Database(path)
                 resources.callback(database.close)
-                fsync_path(folder)
+                sync_path(folder)
             return cls(folder, blobs, pieces, database, resources.pop_all())
 
     def close(self) -> None:

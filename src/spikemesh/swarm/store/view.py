@@ -30,7 +30,8 @@ from typing import BinaryIO
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
-from spikemesh.utils.files.scratch import get_temp_folder
+from spikemesh.utils.system.files import open_reader
+from spikemesh.utils.system.folders import get_temp_folder
 from spikemesh.utils.units import quote_path
 
 # Sizes and fields of the WAL's header and of a frame's header. A frame is its header followed by one page.
@@ -107,14 +108,16 @@ def _open_copy(path: Path) -> Iterator[sqlite3.Connection]:
     """Open a temporary copy of a database that is in use, or whose node was killed."""
     scratch = get_temp_folder()
     with contextlib.ExitStack() as stack:
-        with os_errors(f"copying {path} to TMPDIR,", scratch), tempfile.TemporaryDirectory(dir=scratch) as temp_folder:
+        with os_errors(f"copying {path} to TMPDIR,", scratch):
+            temp_folder = stack.enter_context(tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True))
             copy = Path(temp_folder, FILE_NAME)
             _copy_database(path, copy)
             connection = stack.enter_context(contextlib.closing(_connect(copy, "mode=ro")))
-            # A first read makes SQLite open both files. They stay readable after the folder is deleted at the end of
-            # this block, so a reader that is killed later leaves nothing behind.
+            # A first read makes SQLite open both files. Deleting them right away, which Windows refuses, means that a
+            # reader that is killed later leaves nothing behind.
             connection.execute("BEGIN")
             connection.execute("PRAGMA user_version").fetchone()
+            shutil.rmtree(temp_folder, ignore_errors=True)
         yield connection
 
 
@@ -122,7 +125,7 @@ def _copy_database(path: Path, copy: Path) -> None:
     """Copy the main file, and then the WAL. Raise `StoreBusy` if the WAL was started over or deleted meanwhile."""
     header = _read_wal_header(path)
     shutil.copyfile(path, copy)
-    with contextlib.suppress(FileNotFoundError), _wal_path(path).open("rb") as wal, _wal_path(copy).open("wb") as out:
+    with contextlib.suppress(FileNotFoundError), open_reader(_wal_path(path)) as wal, _wal_path(copy).open("wb") as out:
         out.writelines(_iter_current_wal(wal))
     if header is None or _read_wal_header(path) != header:
         raise _changed_error(path)
@@ -147,7 +150,7 @@ def _iter_current_wal(wal: BinaryIO) -> Iterator[bytes]:
 def _read_wal_header(path: Path) -> bytes | None:
     """Return the header of a database's WAL, or None if there is no WAL."""
     wal_path = _wal_path(path)
-    with os_errors("reading", wal_path), contextlib.suppress(FileNotFoundError), wal_path.open("rb") as wal:
+    with os_errors("reading", wal_path), contextlib.suppress(FileNotFoundError), open_reader(wal_path) as wal:
         return wal.read(WAL_HEADER_BYTES)
     return None
 

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from spikemesh.utils.files.atomic import discard, temp_path
+from spikemesh.utils.files.atomic import discard
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_file, read_at, set_size, sync_file, temp_path, write_at
 
 READ_BYTES = 1 << 20
 
@@ -35,17 +36,14 @@ class BlobWriter:
         if offset < 0 or offset + len(rest) > self._num_bytes:
             raise ValueError(f"{len(rest)} bytes at offset {offset} do not fit in a {self._num_bytes}-byte blob")
         with os_errors("writing", self._path):
-            while rest:
-                written = os.pwrite(self._fd, rest, offset)
-                rest = rest[written:]
-                offset += written
+            write_at(self._fd, offset, rest)
 
     def compute_digest(self) -> bytes:
         """Hash the blob by reading it back, because its pieces may have been written out of order."""
         digest = blake3()
         offset = 0
         with os_errors("reading", self._path):
-            while piece := os.pread(self._fd, READ_BYTES, offset):
+            while piece := read_at(self._fd, offset, READ_BYTES):
                 digest.update(piece)
                 offset += len(piece)
         return digest.digest()
@@ -59,14 +57,14 @@ def open_temp_blob(sibling: Path, num_bytes: int) -> Iterator[tuple[BlobWriter, 
     """
     path = temp_path(sibling)
     with os_errors("writing", path):
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        fd = open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
     try:
         try:
             with os_errors("writing", path):
-                os.ftruncate(fd, num_bytes)
+                set_size(fd, num_bytes)
             yield BlobWriter(path, fd, num_bytes), path
             with os_errors("writing", path):
-                os.fsync(fd)
+                sync_file(fd)
         finally:
             os.close(fd)
     except BaseException:

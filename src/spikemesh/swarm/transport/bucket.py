@@ -24,7 +24,8 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
 from spikemesh.errors import InvalidData, TransportError, first_expected_error
-from spikemesh.swarm.transport.folder import IS_SUPPORTED, FolderStore, is_object_name
+from spikemesh.swarm.transport.folder import FolderStore, is_object_name
+from spikemesh.utils.system.files import HAS_FOLDER_DESCRIPTORS
 
 MAX_URL_CHARS = 512
 MAX_PAGE_SIZE = 1000
@@ -65,7 +66,7 @@ class Bucket:
                 f"the bucket {url} would be another folder whenever the node starts in another directory. Pass the "
                 "folder as a plain path, such as ./shared."
             )
-        is_local = isinstance(file_system, LocalFileSystem) and IS_SUPPORTED
+        is_local = isinstance(file_system, LocalFileSystem) and HAS_FOLDER_DESCRIPTORS
         self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 
     def __str__(self) -> str:

@@ -19,11 +19,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from spikemesh.errors import InvalidData
+from spikemesh.utils.system.files import FOLDER_ONLY, NO_FOLLOW, NO_WAIT, TEMP_SUFFIX
 
-TEMP_SUFFIX = ".unfinished"
-SUBFOLDER_FLAGS = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_NOFOLLOW", 0)
-
-IS_SUPPORTED = {os.open, os.mkdir, os.rename, os.unlink, os.stat} <= os.supports_dir_fd and os.scandir in os.supports_fd
+SUBFOLDER_FLAGS = os.O_RDONLY | FOLDER_ONLY | NO_FOLLOW
 
 
 def is_object_name(name: str) -> bool:
@@ -64,7 +62,7 @@ class FolderStore:
             if not stat.S_ISREG(info.st_mode):
                 # The file could be a named pipe, and opening a pipe would block until a writer appears.
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
-            flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+            flags = os.O_RDONLY | NO_FOLLOW | NO_WAIT
             try:
                 with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
                     file.seek(offset)
@@ -104,7 +102,7 @@ class FolderStore:
         """Yield a file descriptor for a folder under the root. With `create`, make missing folders first."""
         if create:
             Path(self._root).mkdir(parents=True, exist_ok=True)
-        dir_fd = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY)
+        dir_fd = os.open(self._root, os.O_RDONLY | FOLDER_ONLY)
         try:
             for part in filter(None, folder.split("/")):
                 if create:

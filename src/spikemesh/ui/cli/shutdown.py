@@ -18,6 +18,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from types import FrameType
 
 from spikemesh.ui.cli.streams import discard_output
+from spikemesh.utils.system.process import HANGUP_SIGNAL, USER_SIGNAL, signal_main_thread
+from spikemesh.utils.system.terminal import is_terminal, protect_from_console, wait_for_eof
 
 INTERRUPTED_EXIT_CODE = 130
 
@@ -34,9 +36,6 @@ One request can arrive as two signals. For example, the `timeout` command signal
 process group that contains the child.
 """
 
-EOF_SIGNAL = signal.SIGUSR1
-"""The signal that starts a shutdown at the end of stdin. A background thread reads stdin and sends the signal."""
-
 
 class GracefulShutdown:
     """Runs a node and cancels it when a shutdown signal arrives. Create one with `graceful_shutdown`."""
@@ -45,7 +44,7 @@ class GracefulShutdown:
         self.is_requested = False
         self._requested_s = 0.0
         self._stop: Callable[[], object] = lambda: sys.exit(0)  # There is nothing to clean up before the node starts.
-        self._terminals = [fd for fd in (1, 2) if os.isatty(fd)]
+        self._terminals = [fd for fd in (1, 2) if is_terminal(fd)]
 
     def handle_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Start the shutdown on the first signal, and exit immediately on a repeated one."""
@@ -53,7 +52,7 @@ class GracefulShutdown:
             self.is_requested = True
             self._requested_s = time.monotonic()
             for fd in self._terminals:
-                if not os.isatty(fd):  # The terminal was closed, so writing to it would fail.
+                if not is_terminal(fd):  # The terminal was closed, so writing to it would fail.
                     discard_output(fd)
             clear_line = "\r\x1b[K" if 2 in self._terminals else ""  # Erase the status line.
             message = f"{clear_line}shutting down… (press Ctrl-C again to exit immediately)\n"
@@ -99,21 +98,20 @@ def graceful_shutdown(*, on_eof: bool) -> Iterator[GracefulShutdown]:
     If SIGHUP is ignored, as under `nohup`, it stays ignored. With `on_eof`, the end of stdin also starts a shutdown.
     """
     shutdown = GracefulShutdown()
-    signals = [*STOP_SIGNALS, EOF_SIGNAL]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        signals.append(signal.SIGHUP)
+    signals = {*STOP_SIGNALS, USER_SIGNAL}
+    if signal.getsignal(HANGUP_SIGNAL) is not signal.SIG_IGN:
+        signals.add(HANGUP_SIGNAL)
     old_handlers = {signal_number: signal.signal(signal_number, shutdown.handle_signal) for signal_number in signals}
     if on_eof:
         threading.Thread(target=_signal_on_eof, name="standard input", daemon=True).start()
     try:
-        yield shutdown
+        with protect_from_console():
+            yield shutdown
     finally:
         for signal_number, handler in old_handlers.items():
             signal.signal(signal_number, handler)
 
 
 def _signal_on_eof() -> None:
-    with contextlib.suppress(OSError):
-        while os.read(0, 4096):
-            pass
-    os.kill(os.getpid(), EOF_SIGNAL)
+    wait_for_eof(0)
+    signal_main_thread()

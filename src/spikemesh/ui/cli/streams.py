@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import os
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.utils.files.os_errors import from_os_error
+from spikemesh.utils.system.terminal import is_broken_pipe, use_utf8_streams
 
 
 class _Stdout(io.TextIOWrapper):
@@ -38,6 +40,8 @@ class _Stdout(io.TextIOWrapper):
             yield
         except OSError as error:
             discard_output(self.fileno())
+            if is_broken_pipe(error):
+                raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
             error.filename = "standard output"
             raise
 
@@ -58,7 +62,8 @@ def prepare_streams() -> None:
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115  It stays open until the process exits.
+            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115  It stays open until the process exits.
+    use_utf8_streams()
     stdout = sys.stdout
     if isinstance(stdout, io.TextIOWrapper) and stdout is sys.__stdout__:  # False if other code replaced sys.stdout.
         encoding = stdout.encoding
@@ -66,7 +71,7 @@ def prepare_streams() -> None:
         write_through = stdout.write_through
         raw = stdout.detach()
         sys.stdout = _Stdout(
-            raw, encoding, "backslashreplace", line_buffering=line_buffering, write_through=write_through
+            raw, encoding, "backslashreplace", newline="\n", line_buffering=line_buffering, write_through=write_through
         )
 
 

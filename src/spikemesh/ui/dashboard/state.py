@@ -35,6 +35,7 @@ from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.utils.files.lock import is_locked
+from spikemesh.utils.system.files import open_reader
 from spikemesh.utils.units import ID_DIGITS, UNKNOWN_LOSS_UNIT, LossUnit
 
 Value = TypeVar("Value")
@@ -263,7 +264,7 @@ def _read_events(path: Path) -> list[LoggedEvent]:
 
 
 def _read_tail(path: Path, num_bytes: int) -> bytes:
-    with contextlib.suppress(OSError), path.open("rb") as file:
+    with contextlib.suppress(OSError), open_reader(path) as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - num_bytes))
         return file.read(num_bytes)
     return b""

@@ -6,7 +6,6 @@ writes into its folder.
 
 from __future__ import annotations
 
-import signal
 import subprocess
 import sys
 import time
@@ -16,6 +15,8 @@ from pathlib import Path
 from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.utils.system.files import read_file, remove_file
+from spikemesh.utils.system.process import OWN_SESSION
 
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 30.0
@@ -50,20 +51,18 @@ class NodeProcess:
     def start(self, run: str) -> None:
         """Start the process. `run` is a ticket (another node's invitation) or this worker's own folder.
 
-        The process gets its own Unix session, so that Ctrl-C in the terminal reaches the demo but not the worker.
+        The process gets its own session, so that Ctrl-C in the terminal reaches the demo but not the worker.
 
         The worker never outlives the demo. Its stdin is a pipe from the demo. This pipe closes when the demo exits
         or crashes, and `--exit-on-eof` then stops the worker.
         """
         # A ticket file signals that the node is listening, so delete the one from an earlier start.
-        self.folder.ticket_path.unlink(missing_ok=True)
+        remove_file(self.folder.ticket_path, missing_ok=True)
         command = [*self._program, "join", run, "--exit-on-eof", *self._options]
         if run != str(self.folder.path):
             command += ["--folder", str(self.folder.path)]
         with self.log_path.open("ab") as log:
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
-            )
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, **OWN_SESSION)
 
     def wait_for_ticket(self) -> str:
         """Wait until the node is listening and return its ticket."""
@@ -71,25 +70,25 @@ class NodeProcess:
         while time.monotonic() < deadline:
             self.check()
             if self.folder.ticket_path.exists():
-                return self.folder.ticket_path.read_text().strip()
+                return read_file(self.folder.ticket_path).decode().strip()
             time.sleep(POLL_S)
         raise SpikemeshError(f"{self.name} did not start within {START_TIMEOUT_S:.0f} s; see {self.log_path}")
 
     def check(self) -> None:
         """Raise `SpikemeshError` with the last line of the log if the process has exited unexpectedly."""
         if self._process is not None and (code := self._process.poll()) is not None:
-            lines = self.log_path.read_text(errors="replace").strip().splitlines() or ["(no output)"]
+            lines = self.log_path.read_text("utf-8", errors="replace").strip().splitlines() or ["(no output)"]
             raise SpikemeshError(f"{self.name} exited with code {code}: {lines[-1]} (full log: {self.log_path})")
 
     def kill(self) -> None:
-        """Kill the process with SIGKILL, which gives it no chance to save its state."""
+        """Kill the process, which gives it no chance to save its state."""
         if self._process is not None:
             self._process.kill()
             self._reap()
 
     def request_stop(self) -> None:
-        if self._process is not None:
-            self._process.send_signal(signal.SIGINT)
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.close()
 
     def wait_until_stopped(self) -> None:
         if self._process is None:

@@ -33,7 +33,8 @@ from spikemesh.ui.display.formatting import sanitize_text
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.system import keep_freed_memory, treat_termination_as_interrupt
+from spikemesh.utils.system.memory import keep_freed_memory
+from spikemesh.utils.system.process import treat_termination_as_interrupt
 from spikemesh.utils.units import quote_path
 
 T = TypeVar("T")

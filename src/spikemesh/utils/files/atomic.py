@@ -12,10 +12,17 @@ from pathlib import Path
 
 from spikemesh.utils.files.lock import is_unused, mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system import evict_from_cache, swap_paths
-
-TEMP_SUFFIX = ".unfinished"
-"""Suffix of a file that is still being written. It identifies leftovers after a crash."""
+from spikemesh.utils.system.files import (
+    TEMP_SUFFIX,
+    evict_from_cache,
+    open_file,
+    remove_file,
+    rename,
+    swap_paths,
+    sync_file,
+    sync_path,
+    temp_path,
+)
 
 MIN_ABANDONED_AGE_S = 60.0
 """`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
@@ -27,25 +34,25 @@ Data = bytes | memoryview | Iterable[bytes | memoryview]
 """File contents, either whole or as a sequence of parts that need not be in memory together."""
 
 
-def write_file_atomic(path: Path, data: Data, *, mode: int = 0o644, fsync: bool = True, cache: bool = True) -> None:
+def write_file_atomic(path: Path, data: Data, *, private: bool = False, fsync: bool = True, cache: bool = True) -> None:
     """Write `data` to `path` durably. Readers, and a restart after a crash, see either the old or the new contents.
 
-    Without `fsync`, this does not wait for the disk, and a power failure may leave the file empty. Without
-    `cache`, a large file is flushed and dropped from the OS's cache while it is written. That is faster, unless the
-    file is read soon.
+    Only its owner can read a `private` file. Without `fsync`, this does not wait for the disk, and a power failure may
+    leave the file empty. Without `cache`, a large file is flushed and dropped from the OS's cache while it is written.
+    That is faster, unless the file is read soon.
 
     Raises:
         StoreError: The write failed (`StoreFull` if the disk is full). The old file is left in place.
     """
     with os_errors("writing", path):
-        temp = write_temp_file(path, data, mode, fsync=fsync, cache=cache)
+        temp = write_temp_file(path, data, private=private, fsync=fsync, cache=cache)
         try:
-            temp.replace(path)
+            rename(temp, path)
         except OSError:
             discard(temp)
             raise
         if fsync:
-            fsync_path(path.parent)
+            sync_path(path.parent)
 
 
 def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
@@ -56,7 +63,7 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
     """
     remove_abandoned(path)
     temp = temp_path(path)
-    old = temp_path(path)
+    old = temp.with_suffix(".old" + TEMP_SUFFIX)  # `remove_abandoned` keeps it, since it may be the only copy.
     with os_errors("writing", path):
         temp.mkdir()
         try:
@@ -67,36 +74,31 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
             # aside first. `finally` puts it back if the second rename fails.
             if not (path.exists() and swap_paths(temp, path)):
                 if path.exists():
-                    path.rename(old)
-                temp.rename(path)
-            fsync_path(path.parent)
+                    rename(path, old)
+                rename(temp, path)
+            sync_path(path.parent)
         finally:
+            shutil.rmtree(temp, ignore_errors=True)
             if old.exists() and not path.exists():
-                old.rename(path)
-            for leftover in (temp, old):
-                shutil.rmtree(leftover, ignore_errors=True)
+                rename(old, path)
+            shutil.rmtree(old, ignore_errors=True)
 
 
-def write_temp_file(path: Path, data: Data, mode: int = 0o644, *, fsync: bool = True, cache: bool = True) -> Path:
+def write_temp_file(path: Path, data: Data, *, private: bool = False, fsync: bool = True, cache: bool = True) -> Path:
     """Write and fsync `data` to a temporary file next to `path`. Return that file's path for the caller to rename."""
     temp = temp_path(path)
-    fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    fd = open_file(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=private)
     try:
         try:
             _write_all(fd, data, cache=cache)
             if fsync:
-                os.fsync(fd)
+                sync_file(fd)
         finally:
             os.close(fd)
     except BaseException:  # The iterator that produces the parts can fail too.
         discard(temp)
         raise
     return temp
-
-
-def temp_path(path: Path) -> Path:
-    """Return a unique temporary path next to `path`."""
-    return path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMP_SUFFIX}")
 
 
 def remove_abandoned(path: Path) -> None:
@@ -131,16 +133,7 @@ def _write_all(fd: int, data: Data, *, cache: bool) -> None:
 def discard(path: Path) -> None:
     """Delete a file, ignoring errors."""
     with contextlib.suppress(OSError):
-        path.unlink()
-
-
-def fsync_path(path: Path) -> None:
-    """Flush a file's contents, or a folder's entries, to disk."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+        remove_file(path)
 
 
 def make_folder(folder: Path) -> None:
@@ -150,13 +143,13 @@ def make_folder(folder: Path) -> None:
     make_folder(folder.parent)
     with contextlib.suppress(FileExistsError):
         folder.mkdir()
-    fsync_path(folder.parent)
+    sync_path(folder.parent)
 
 
 def move_into(folder: Path, path: Path) -> None:
     """Move a file into `folder`, which is created if necessary. A file of the same name is replaced."""
     make_folder(folder)
-    path.replace(folder / path.name)
+    rename(path, folder / path.name)
 
 
 def remove_temp_files(folder: Path) -> None:
@@ -164,4 +157,4 @@ def remove_temp_files(folder: Path) -> None:
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(TEMP_SUFFIX) and entry.is_file(follow_symlinks=False):
-                Path(entry.path).unlink(missing_ok=True)
+                discard(Path(entry.path))  # On Windows, a reader may still hold a file that was deleted.

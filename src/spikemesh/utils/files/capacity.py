@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from spikemesh.errors import SpikemeshError, StoreFull
-from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 MARGIN_BYTES = 16 << 20

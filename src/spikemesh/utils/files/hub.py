@@ -35,16 +35,16 @@ def resolve_model_path(path: Path) -> Path:
     with os_errors("opening", path):
         if path.exists() or not is_repo_id(path):
             return path
-        model = _cache_dir() / f"models--{str(path).replace('/', '--')}"
+        model = _cache_dir() / f"models--{path.as_posix().replace('/', '--')}"
         ref = model / "refs" / "main"
-        commit = ref.read_text(errors="replace").strip() if ref.is_file() else ""
+        commit = ref.read_text("ascii", errors="replace").strip() if ref.is_file() else ""
         snapshot = model / "snapshots" / commit
         return snapshot if COMMIT.fullmatch(commit) and snapshot.is_dir() else path
 
 
 def is_repo_id(path: Path) -> bool:
     """Return whether `path` has the form of a Hub repository id."""
-    return REPO_ID.fullmatch(str(path)) is not None and ".." not in path.parts
+    return REPO_ID.fullmatch(path.as_posix()) is not None and ".." not in path.parts
 
 
 def is_hub_dataset(path: str | Path) -> bool:

@@ -4,8 +4,7 @@ A node holds `folder_lock` while it runs, and other commands test that with `is_
 tell a temporary file that is being written from one that a crash left. `find_unsafe_filesystem` detects the file
 systems on which other machines may not see these locks.
 
-`lock_file` is `flock` without waiting: if the lock is taken, it raises `BlockingIOError` at once. Locks are exclusive
-unless they say `shared`. The only way to test a lock is to take it for a moment.
+Locks are exclusive unless they say `shared`. The only way to test a lock is to take it for a moment.
 """
 
 from __future__ import annotations
@@ -19,9 +18,8 @@ from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system import lock_file, read_proc, unlock_file
+from spikemesh.utils.system.files import NO_WAIT, TEMP_SUFFIX, find_mount, open_file, remove_file, try_lock, unlock
 
-LOCK_TAKEN = frozenset((errno.EWOULDBLOCK, errno.EACCES))
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
 PROBE_WAITS_S = (0.001, 0.01, 0.05)
@@ -57,99 +55,99 @@ def folder_lock(folder: Path) -> Iterator[None]:
     """
     path = folder / "lock"
     with os_errors("locking", path):
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        fd = open_file(path, os.O_RDWR | os.O_CREAT)
     try:
         with os_errors("locking", path):
             try:
-                _lock_despite_probes(fd)
+                has_lock = _lock_despite_probes(fd)
             except OSError as error:
-                if error.errno in LOCKING_UNSUPPORTED:
-                    raise StoreError(
-                        f"{folder} is on a file system that does not support locks ({error.strerror}), so two nodes "
-                        "could use it at once. Choose a folder on a local disk."
-                    ) from error
-                if error.errno not in LOCK_TAKEN:
+                if error.errno not in LOCKING_UNSUPPORTED:
                     raise
-                raise StoreBusy(
-                    f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
+                raise StoreError(
+                    f"{folder} is on a file system that does not support locks ({error.strerror}), so two nodes "
+                    "could use it at once. Choose a folder on a local disk."
                 ) from error
+        if not has_lock:
+            raise StoreBusy(
+                f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
+            )
         yield
     finally:
-        with contextlib.suppress(OSError):
-            unlock_file(fd)
-        os.close(fd)
+        _release(fd)
 
 
-def _lock_despite_probes(fd: int) -> None:
-    """Lock `fd`, and retry briefly, because `is_locked` in another process holds the lock for a moment."""
+def _lock_despite_probes(fd: int) -> bool:
+    """Try to lock `fd`, and retry briefly, because `is_locked` in another process holds the lock for a moment."""
     for wait_s in PROBE_WAITS_S:
-        with contextlib.suppress(BlockingIOError):
-            return lock_file(fd)
+        if try_lock(fd):
+            return True
         time.sleep(wait_s)
-    lock_file(fd)  # The last attempt lets the error through.
+    return try_lock(fd)
+
+
+def _release(fd: int) -> None:
+    with contextlib.suppress(OSError):  # It may not be locked.
+        unlock(fd)
+    os.close(fd)
 
 
 def is_locked(folder: Path) -> bool:
     """Return whether any process holds the `folder_lock` of `folder`. Writes nothing."""
     try:
-        # A shared lock conflicts with the node's exclusive one, but not with another probe at the same moment.
-        return not _can_lock(folder / "lock", shared=True)
+        return not _can_lock(folder / "lock")
     except OSError:  # There is no lock file, or the file system has no locks. No node can be running in either case.
         return False
 
 
 @contextlib.contextmanager
 def mark_in_use(path: Path) -> Iterator[None]:
-    """Lock a temporary file or folder during a long write, so that it is not removed as abandoned."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    """Lock a temporary file or folder during a long write, so that it is not removed as abandoned.
+
+    Rename `path` after the block. It then counts as recently changed, which protects it for another minute.
+    """
+    lock_path = _get_lock_path(path)
+    fd = open_file(lock_path, os.O_RDWR | os.O_CREAT)
     try:
         # Errors are ignored. If the file system has no locks, `is_unused` fails too, so nothing is removed. Nor should
         # the lock be taken: `path` is new and has a random name, and the cleanup probes only old files.
         with contextlib.suppress(OSError):
-            lock_file(fd)
+            try_lock(fd)
         yield
     finally:
-        os.close(fd)
+        with contextlib.suppress(OSError):
+            os.utime(path)
+        _release(fd)
+        if lock_path != path:
+            remove_file(lock_path, missing_ok=True)
 
 
 def is_unused(path: Path) -> bool:
     """Return True only if it is certain that no process has marked `path` as in use."""
     try:
-        return _can_lock(path, shared=False)  # The same kind of lock as in `mark_in_use`, so it fails where that does.
+        return _can_lock(_get_lock_path(path))
+    except FileNotFoundError:
+        return path.is_dir()
     except OSError:
         return False
 
 
-def _can_lock(path: Path, *, shared: bool) -> bool:
+def _get_lock_path(path: Path) -> Path:
+    """Return the file whose lock stands for `path`. Windows cannot lock a folder."""
+    return path / TEMP_SUFFIX if path.is_dir() else path
+
+
+def _can_lock(path: Path) -> bool:
     """Return whether `path` can be locked right now. Raises `OSError` if it cannot be opened, or has no locks."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # Without O_NONBLOCK, a named pipe would hang this.
+    fd = open_file(path, os.O_RDONLY | NO_WAIT)
     try:
-        lock_file(fd, shared=shared)
-    except OSError as error:
-        if error.errno not in LOCK_TAKEN:
-            raise
-        return False
+        # A shared lock conflicts with the holder's exclusive one, but not with another probe at the same moment.
+        return try_lock(fd, shared=True)
     finally:
-        os.close(fd)
-    return True
+        _release(fd)
 
 
 def find_unsafe_filesystem(folder: Path) -> str | None:
     """Return the name of the folder's file system type if other machines may not see its locks, else None."""
-    device = folder.stat().st_dev
-    return parse_unsafe_filesystem(read_proc("self/mountinfo"), os.major(device), os.minor(device))
-
-
-def parse_unsafe_filesystem(mounts: str, major: int, minor: int) -> str | None:
-    """Return the file system type of a device if its locks may be invisible to other machines, else None.
-
-    `mounts` is the text of `/proc/self/mountinfo`, and `major` and `minor` are the device's numbers.
-    """
-    for line in mounts.splitlines():
-        # A line is "id parent major:minor ... - type source options".
-        mount, _, filesystem = line.partition(" - ")
-        if mount.split()[2] == f"{major}:{minor}":
-            kind, _, options = filesystem.split(" ")[:3]
-            is_local = LOCAL_LOCK_OPTIONS.get(kind, frozenset()) & set(options.split(","))
-            return kind if is_local or kind in UNRELIABLE_LOCK_FILESYSTEMS else None
-    return None
+    kind, options = find_mount(folder)
+    has_local_locks = LOCAL_LOCK_OPTIONS.get(kind, frozenset()) & set(options)
+    return kind if has_local_locks or kind in UNRELIABLE_LOCK_FILESYSTEMS else None

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
-from spikemesh.utils.system import NO_SPACE_ERRNOS
+from spikemesh.utils.system.files import NO_SPACE_ERRNOS, may_be_in_use, open_file, sync_file, write_at
 from spikemesh.utils.units import quote_path
 
 PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
@@ -66,9 +66,10 @@ def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
             "and run the same command again. No saved data was lost."
         )
     if error.errno in PERMISSION_ERRNOS:
-        return StoreError(
-            f"Permission denied while {action} {path} ({reason}). Fix the permissions or use another path."
-        )
+        advice = "Fix the permissions or use another path."
+        if may_be_in_use(error):
+            advice = "Close any program that has it open, fix the permissions, or use another path."
+        return StoreError(f"Permission denied while {action} {path} ({reason}). {advice}")
     if error.errno == errno.ENOENT and not path.parent.exists():
         return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create the folder.")
     if error.errno in BAD_PATH_ERRNOS:
@@ -111,12 +112,10 @@ def _probe(database: Path) -> OSError | None:
     try:
         # SQLite appends to its write-ahead log. Writing at the same offset also runs into a file size limit.
         offset = log.stat().st_size if log.exists() else 0
-        fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = open_file(probe, os.O_WRONLY | os.O_CREAT)
         try:
-            end = offset + PROBE_BYTES
-            while offset < end:  # A write that hits a limit may succeed in part. Only the next write raises the error.
-                offset += os.pwrite(fd, bytes(end - offset), offset)
-            os.fsync(fd)
+            write_at(fd, offset, bytes(PROBE_BYTES))
+            sync_file(fd)
         finally:
             os.close(fd)
     except OSError as cause:

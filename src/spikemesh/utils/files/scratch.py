@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import mmap
-import os
 import tempfile
 import weakref
 from pathlib import Path
 
-from spikemesh.utils.files.atomic import TEMP_SUFFIX
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import TEMP_SUFFIX, make_sparse, read_at, set_size, write_at
+from spikemesh.utils.system.folders import get_temp_folder
 
 MAX_HEAP_BYTES = 4 << 20
 """Data up to this size is held in memory, and larger data in a file."""
@@ -18,13 +18,8 @@ Blob = bytes | memoryview
 """Immutable bytes. Above `MAX_HEAP_BYTES`, they are usually a memory-mapped file, which the OS can page out."""
 
 
-def get_temp_folder() -> Path:
-    """Return `TMPDIR`, or else /var/tmp, because /tmp is backed by memory on many systems."""
-    return Path(os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir()))
-
-
 def map_file(fd: int) -> memoryview:
-    """Map a whole file read-only. The result stays valid after the file is closed or deleted."""
+    """Map a whole file read-only. The result stays valid after the file is closed, or deleted by `remove_file`."""
     return memoryview(mmap.mmap(fd, 0, access=mmap.ACCESS_READ))
 
 
@@ -50,6 +45,7 @@ class Scratch:
                 file = tempfile.TemporaryFile(buffering=0, suffix=TEMP_SUFFIX, dir=self._folder)  # noqa: SIM115
             weakref.finalize(self, file.close).atexit = False  # A node may still be stopping in an exit handler.
             self._fd = file.fileno()
+            make_sparse(self._fd)
 
     def write(self, offset: int, data: Blob) -> None:
         rest = memoryview(data).cast("B")
@@ -57,24 +53,21 @@ class Scratch:
             self._memory[offset : offset + len(rest)] = rest
             return
         with os_errors("writing a temporary file in", self._folder):
-            while rest:
-                written = os.pwrite(self._fd, rest, offset)
-                rest = rest[written:]
-                offset += written
+            write_at(self._fd, offset, rest)
 
     def read(self, offset: int, length: int) -> bytes:
         """Copy a range that has been written."""
         if self._memory is not None:
             return bytes(self._memory[offset : offset + length])
         with os_errors("reading a temporary file in", self._folder):
-            return os.pread(self._fd, length, offset)
+            return read_at(self._fd, offset, length)
 
     def map(self, length: int) -> memoryview:
         """Before the first write, return a read-only view of `length` bytes. It shows zeros, and later all writes."""
         if self._memory is not None:
             return self._memory[:length].toreadonly()
         with os_errors("writing a temporary file in", self._folder):
-            os.ftruncate(self._fd, length)
+            set_size(self._fd, length)
             return map_file(self._fd)
 
     def view(self, offset: int, length: int) -> Blob:

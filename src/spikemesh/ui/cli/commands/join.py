@@ -10,7 +10,6 @@ Under `torchrun`, only the process of rank 0 runs the node. The others only help
 from __future__ import annotations
 
 import os
-import selectors
 import signal
 import sys
 from functools import partial
@@ -46,7 +45,9 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
+from spikemesh.utils.system.process import HANGUP_SIGNAL
+from spikemesh.utils.system.terminal import can_wait_for_eof
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
@@ -66,14 +67,10 @@ def _check_stdin_pollable(requested: bool) -> bool:
 
     Reading either of them reaches the end of the input right away, so the node would exit as soon as it starts.
     """
-    if requested:
-        try:
-            with selectors.DefaultSelector() as selector:
-                selector.register(sys.stdin.fileno(), selectors.EVENT_READ)
-        except (OSError, ValueError):
-            raise typer.BadParameter(
-                "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
-            ) from None
+    if requested and not can_wait_for_eof(0):
+        raise typer.BadParameter(
+            "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
+        )
     return requested
 
 
@@ -91,7 +88,7 @@ def _follow_rank_0(ranks: Ranks) -> None:
     from spikemesh.lm.train.data_parallel import follow
 
     # torchrun signals all ranks at once, but rank 0 needs the others to finish its current step.
-    for signal_number in (*STOP_SIGNALS, signal.SIGHUP):
+    for signal_number in (*STOP_SIGNALS, HANGUP_SIGNAL):
         signal.signal(signal_number, signal.SIG_IGN)
     follow(ranks)
 

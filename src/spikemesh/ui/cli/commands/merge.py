@@ -17,7 +17,7 @@ from spikemesh.lm.pretrained import find_model
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.render.merge import print_dry_run, print_merge_report
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.system import treat_termination_as_interrupt
+from spikemesh.utils.system.process import treat_termination_as_interrupt
 
 UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 

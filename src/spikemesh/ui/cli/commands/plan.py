@@ -8,7 +8,6 @@ node keeps on disk.
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -23,6 +22,7 @@ from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
 from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
+from spikemesh.utils.system.terminal import quote_argument
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ def plan(
             print(f"  {label:<22}{text}")
     timing = result.timing
     if timing is None:
-        measured_preset = "PRESET" if assignments else shlex.quote(preset)
+        measured_preset = "PRESET" if assignments else quote_argument(preset)
         print(
             "\nDurations need a worker's speed, and there is no estimate for this model and batch shape. Measure it "
             f"on a typical worker with `spikemesh doctor --bench --preset {measured_preset}`, and pass it as "

@@ -22,10 +22,10 @@ from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.scratch import get_temp_folder
 from spikemesh.utils.hardware import detect_hardware
 from spikemesh.utils.progress import Progress
-from spikemesh.utils.system import treat_termination_as_interrupt
+from spikemesh.utils.system.folders import get_temp_folder
+from spikemesh.utils.system.process import treat_termination_as_interrupt
 from spikemesh.utils.units import format_bytes
 
 

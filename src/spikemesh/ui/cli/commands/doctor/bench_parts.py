@@ -34,7 +34,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.utils.hardware import get_device_name
-from spikemesh.utils.system import keep_freed_memory
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import format_bytes
 
 GPU_PRESET = "1b"

@@ -7,7 +7,6 @@ prints goes to a log, from which `describe_crash` quotes if the child dies.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,7 @@ import msgspec
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.utils.progress import Progress
+from spikemesh.utils.system.process import describe_exit_code
 
 CHILD_ARGUMENTS = "-P", "-m", "spikemesh.ui.cli.commands.doctor.bench_parts"
 """With -P, a file in the working directory cannot hide a module."""
@@ -128,9 +128,7 @@ def _handle_line(line: bytes, title: str, add_row: Callable[[Row], None], progre
 
 def describe_crash(exit_code: int, log: str) -> str:
     """Say how a child has ended, with its last output and the innermost frames that `faulthandler` has logged."""
-    cause = f"exit code {exit_code}" if exit_code > 0 else str(signal.strsignal(-exit_code))
-    if exit_code == -signal.SIGKILL:
-        cause += ", probably for lack of main memory"
+    cause = describe_exit_code(exit_code)
     output, _, stack = log.partition("Fatal Python error")
     last_lines = output.strip().splitlines()[-NUM_QUOTED_LINES:]
     frames = [line for line in stack.splitlines() if line.startswith("  File")][:NUM_QUOTED_LINES]

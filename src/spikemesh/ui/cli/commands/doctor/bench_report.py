@@ -13,7 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from spikemesh.ui.cli.render.text import escape_name
-from spikemesh.utils.files.scratch import get_temp_folder
+from spikemesh.utils.system.folders import get_temp_folder
 
 _FOLDERS = re.compile(r"""(?:(?<![\w/])|(?<=-[IL]))[~.]*/[^\s'"(),]*/""")
 """Matches an absolute path up to its last slash, also in a compiler's options `-I` and `-L`."""

@@ -45,7 +45,7 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
-from spikemesh.utils.system import available_memory_bytes
+from spikemesh.utils.system.memory import available_memory_bytes
 
 if TYPE_CHECKING:
     from spikemesh.ui.cli.commands.doctor.network import Contacts

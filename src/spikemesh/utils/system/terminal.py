@@ -1,0 +1,83 @@
+"""The standard streams, and quoting for the user's shell."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import os
+import re
+import selectors
+import shlex
+import stat
+import sys
+import time
+
+if sys.platform == "win32":
+    from spikemesh.utils.system import windows
+
+POLL_S = 0.1
+
+
+def quote_argument(text: str) -> str:
+    """Quote an argument of a command that the user may copy. On Windows, it suits both cmd and PowerShell."""
+    if sys.platform != "win32":
+        return shlex.quote(text)
+    if re.fullmatch(r"[\w.:/\\~+-]+", text):
+        return text
+    # A backslash would escape the closing quote, unless it is doubled.
+    return '"' + re.sub(r"(\\+)$", r"\1\1", text) + '"'
+
+
+def is_terminal(fd: int) -> bool:
+    """Return whether a descriptor leads to a terminal, where a person can answer."""
+    if sys.platform == "win32":
+        return os.isatty(fd) and windows.is_console(fd)
+    return os.isatty(fd)
+
+
+def use_utf8_streams() -> None:
+    """Make pipes and files carry the same bytes as on Linux. Windows would use a legacy code page and CRLF."""
+    if sys.platform == "win32":
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8", errors=stream.errors, newline="\n")
+
+
+def protect_from_console() -> contextlib.AbstractContextManager[None]:
+    """Return a context for a long-running program, in which a Windows console behaves like other terminals.
+
+    Otherwise, one click in its window would block all output, and closing it would leave no time to handle the signal.
+    """
+    if sys.platform == "win32":
+        return windows.protect_from_console()
+    return contextlib.nullcontext()
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """Return whether a write to a standard stream has failed because its reader is gone."""
+    return isinstance(error, BrokenPipeError) or (sys.platform == "win32" and error.errno == errno.EINVAL)
+
+
+def can_wait_for_eof(fd: int) -> bool:
+    """Return whether `fd` is a pipe or a terminal. The end of a file or of the null device would come at once."""
+    try:
+        if sys.platform == "win32":
+            return is_terminal(fd) or stat.S_ISFIFO(os.fstat(fd).st_mode)
+        with selectors.DefaultSelector() as selector:
+            selector.register(fd, selectors.EVENT_READ)
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def wait_for_eof(fd: int) -> None:
+    """Discard the input of a pipe or terminal, and return at its end."""
+    with contextlib.suppress(OSError):
+        while True:
+            if sys.platform == "win32" and not is_terminal(fd):
+                # While a thread waits in a read of standard input, loading a DLL (importing torch) can hang.
+                while windows.count_pipe_bytes(fd) == 0:
+                    time.sleep(POLL_S)
+            if not os.read(fd, 4096):
+                return
