@@ -6,13 +6,18 @@ others: there, bigframes needs `rich<14`, and pyOpenSSL 24.2 needs `cryptography
 
 from __future__ import annotations
 
+import json
+import subprocess
 import tomllib
+from importlib import metadata
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from packaging.requirements import Requirement
 
-PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
+ROOT = Path(__file__).parent.parent
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 IMAGES = ("Colab with Python 3.12, on which Kaggle builds", "Colab with Python 3.13")
 PREINSTALLED = {
@@ -69,3 +74,20 @@ def test_range_allows_the_preinstalled_version(requirement: Requirement) -> None
     assert requirement.name in PREINSTALLED, "look up this package's versions, and add them to PREINSTALLED"
     for image, version in zip(IMAGES, PREINSTALLED[requirement.name], strict=True):
         assert version is None or version in requirement.specifier, f"{requirement} replaces {version} on {image}"
+
+
+def test_gpu_notebook_installs_a_clone_in_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python can import a folder named spikemesh, and pip would look up that bare name on PyPI."""
+    cells = json.loads((ROOT / "notebooks/gpu.ipynb").read_text())["cells"]
+    (source,) = ("".join(cell["source"]) for cell in cells if '"pip"' in "".join(cell["source"]))
+    clone = tmp_path.resolve() / "spikemesh"
+    clone.mkdir()
+    popen = MagicMock()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(metadata, "distributions", lambda name: [])
+    monkeypatch.setattr(subprocess, "Popen", popen)
+
+    exec(source, {"SOURCE": "spikemesh"})
+
+    (command,) = popen.call_args.args
+    assert Requirement(command[-1]).url == clone.as_uri()
