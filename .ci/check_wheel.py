@@ -214,6 +214,7 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
+        os.environ["SPIKEMESH_POWER"] = "mains"
         os.environ["SPIKEMESH_ADMIN_KEYS"] = f"{folder}/admin-keys"
         for check in checks:
             check()

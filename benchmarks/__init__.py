@@ -10,6 +10,7 @@ from pathlib import Path
 
 # No benchmark may contact the public relays. Setting this here also covers a module that is run directly.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
+os.environ["SPIKEMESH_POWER"] = "mains"  # Nodes would pause on a laptop that is unplugged.
 
 ROOT = Path(__file__).parents[1]
 """The root of the repository."""

@@ -44,6 +44,9 @@ atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors
 # No test may contact the public relays. The processes that a test starts inherit this.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
 
+# Nodes would pause on a laptop that is unplugged.
+os.environ["SPIKEMESH_POWER"] = "mains"
+
 # The pytest-xdist workers already use all cores. This must be set before torch is imported, also in subprocesses.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -173,6 +173,9 @@ def join(
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.
 
+    The node keeps the machine awake while it trains on mains power. Unlike `spikemesh join`, it also trains on battery,
+    unless you pass `options={"pause-on-battery": True}`.
+
     If the node trains, this call speeds up training by making the process's memory allocator reuse freed memory. That
     setting works best in threads that start later, so call `join` before starting other threads.
 

@@ -210,4 +210,5 @@ def _extra_by_package() -> Mapping[str, str]:
         return {}
     found = (re.match(r"""([\w.-]+).*\bextra == ["']([\w-]+)""", line) for line in lines)
     matches = (match.groups() for match in found if match)
-    return {package: extra for package, extra in matches if package != "spikemesh" and extra not in ("dev", "docs")}
+    modules = ((package.replace("nvidia-ml-py", "pynvml"), extra) for package, extra in matches)
+    return {module: extra for module, extra in modules if module != "spikemesh" and extra not in ("dev", "docs")}

@@ -184,6 +184,7 @@ class Code(StrEnum):
     # Conditions: why training is paused
     PAUSED_ON_REQUEST = auto()
     PAUSED_OUTSIDE_HOURS = auto()
+    PAUSED_ON_BATTERY = auto()
     PAUSED_WHILE_BUSY = auto()
     PAUSED_NOT_MEMBER = auto()
     PAUSED_BUDGET_FULL = auto()

@@ -1,22 +1,21 @@
-"""Tests for pausing training on request, by the hour and on a busy machine. All clocks are simulated."""
+"""Tests for pausing training on request, by the hour, on battery and on a busy machine. All clocks are simulated."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 import spikemesh
 from spikemesh.notices import Code
-from spikemesh.run import idle as idle_module
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.idle import QUIET_S, SAMPLE_PERIOD_S, IdleDetector, check_idle_supported, read_other_cpu_s
-from spikemesh.run.pause import Pause, PausePolicy, read_pause, write_pause
+from spikemesh.run.pause import BATTERY_PERIOD_S, Pause, PausePolicy, read_pause, write_pause
 from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.system.power import POWER_VARIABLE
 from tests import hang
 from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S, utc  # noqa: F401  this machine's time zone
-from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
 from tests.volunteers.join import create_fake_run
 
@@ -41,68 +40,27 @@ def test_damaged_pause_file_is_ignored(tmp_path: Path, damaged: str) -> None:
     assert read_pause(tmp_path, 1.0) is None
 
 
-def test_pause_policy_reports_each_reason(tmp_path: Path) -> None:
+def test_pause_policy_reports_each_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = MIDNIGHT_S + 12 * HOUR_S
+    idle = Mock(is_busy=lambda: False)
+    pauses = PausePolicy(tmp_path, "22-7", idle, lambda: now_s, pause_on_battery=True)
+    write_pause(tmp_path, Pause(now_s))
+    assert pauses.get_reason().code == Code.PAUSED_ON_REQUEST
+    write_pause(tmp_path, None)
+    assert pauses.get_reason().fields == {"next_start": "22:00"}
+    now_s += 11 * HOUR_S  # The laptop was suspended.
+    assert pauses.get_reason() is None
 
-    async def scenario() -> None:
-        nonlocal now_s
-        clock = VirtualClock()
-        cpu_s = 0.0
-        pauses = PausePolicy(tmp_path, "22-7", IdleDetector(clock, lambda: cpu_s), lambda: now_s)
-        write_pause(tmp_path, Pause(now_s))
-        assert pauses.get_reason().code == Code.PAUSED_ON_REQUEST
-        write_pause(tmp_path, None)
-        assert pauses.get_reason().fields == {"next_start": "22:00"}
-        now_s += 11 * HOUR_S  # The laptop was suspended.
-        assert pauses.get_reason() is None
-        await clock.sleep(SAMPLE_PERIOD_S)
-        cpu_s += SAMPLE_PERIOD_S
-        assert pauses.get_reason().code == Code.PAUSED_WHILE_BUSY
+    monkeypatch.setenv(POWER_VARIABLE, "battery")
+    now_s += BATTERY_PERIOD_S
+    assert pauses.get_reason().code == Code.PAUSED_ON_BATTERY
+    assert PausePolicy(tmp_path).get_reason() is None  # `attach` uses this one.
+    monkeypatch.setenv(POWER_VARIABLE, "mains")
+    now_s -= 60  # The clock was set back.
+    assert pauses.get_reason() is None
 
-    run_in_virtual_time(scenario())
-
-
-def test_machine_counts_as_idle_after_a_quiet_minute() -> None:
-    async def scenario() -> None:
-        clock = VirtualClock()
-        cpu_s = 0.0
-        observed = list[tuple[float, bool]]()
-        idle = IdleDetector(clock, lambda: cpu_s)
-        for second in range(200):
-            observed.append((second, idle.is_busy()))
-            await clock.sleep(1.0)
-            cpu_s += 0.9 if 20 <= second < 60 else 0.1  # 0.1 is the load of an unused desktop.
-        paused = [second for second, is_paused in observed if is_paused]
-        assert paused == list(range(30, 60 + int(QUIET_S)))
-
-    run_in_virtual_time(scenario())
-
-
-def test_cpu_load_excludes_own_and_niced_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fake files follow `proc_pid_stat(5)` and `proc_stat(5)`, with times in hundredths of a second."""
-    stat = tmp_path / "stat"
-    tasks = tmp_path / "task"
-    stat.write_text("cpu  1000 5000 300 9 9 20 30 7 0 0\ncpu0 1 1 1\n")
-    for number, (name, user, system, nice) in enumerate([("py (x) 1", 100, 10, 0), ("torch", 4000, 40, 10)]):
-        (tasks / str(number)).mkdir(parents=True)
-        fields = ["S", *["0"] * 10, str(user), str(system), "0", "0", "20", str(nice), *["0"] * 30]
-        (tasks / str(number) / "stat").write_text(f"{number} ({name}) {' '.join(fields)}\n")
-    (tasks / "2").mkdir()  # A thread that has just exited.
-    monkeypatch.setattr(idle_module, "STAT", stat)
-    monkeypatch.setattr(idle_module, "TASKS", tasks)
-    monkeypatch.setattr(idle_module.os, "sysconf", {"SC_CLK_TCK": 100}.__getitem__)
-    assert read_other_cpu_s() == pytest.approx((1000 + 300 + 20 + 30 - 100 - 10 - 40) / 100)
-
-
-def test_only_idle_is_rejected_without_proc_stat(
-    monkeypatch: pytest.MonkeyPatch,
-    run: Run,  # noqa: F811
-    tmp_path: Path,
-) -> None:
-    monkeypatch.setattr(idle_module, "STAT", tmp_path / "nowhere")
-    assert check_idle_supported(False) is False
-    code, _, err = run("join", tmp_path, "--only-idle")
-    assert code == 2 and "--only-idle" in err and "fixed hours instead (--hours)" in " ".join(err.split())
+    idle.is_busy = lambda: True
+    assert pauses.get_reason().code == Code.PAUSED_WHILE_BUSY
 
 
 @pytest.mark.long

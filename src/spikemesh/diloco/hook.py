@@ -83,6 +83,8 @@ class StepHook:
     Args:
         start_job: Starts a job and returns its future. It may use another thread only if the learner works on a copy
             of the weights.
+        on_pause: Called by `wait_for_next_step` before it waits for the end of a pause.
+        before_step: Called by `wait_for_next_step` before it lets the loop take a step.
 
     Attributes:
         job: The running job, if any.
@@ -97,11 +99,21 @@ class StepHook:
             hook.after_step(report)
     """
 
-    def __init__(self, learner: Learner, worker: Worker, start_job: StartJob = run_now) -> None:
+    def __init__(
+        self,
+        learner: Learner,
+        worker: Worker,
+        start_job: StartJob = run_now,
+        *,
+        on_pause: Callable[[], None] = lambda: None,
+        before_step: Callable[[], None] = lambda: None,
+    ) -> None:
         self._learner = learner
         self._worker = worker
         self._rounds = worker.rounds
         self._start_job = start_job
+        self._on_pause = on_pause
+        self._before_step = before_step
         self._rebase_timer = _RebaseTimer(learner)
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._has_started = False
@@ -165,9 +177,13 @@ class StepHook:
             if may_step and not self.is_too_far_ahead:
                 break
             assert isinstance(self.job, Future)
+            if self._rounds.get_pause_reason():
+                self._on_pause()
             requests.wait(self.job)
             requests.answer()
             self.sync()
+        if not self.is_done:
+            self._before_step()
         return not self.is_done
 
     def after_step(self, report: StepReport) -> None:

@@ -38,10 +38,11 @@ from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.clock import SystemClock, make_low_priority_thread
+from spikemesh.swarm.clock import make_low_priority_thread
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system.power import is_on_battery, keep_awake
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
@@ -64,6 +65,7 @@ class TrainingSetup:
     dataset: WorkerDataset | None = None
     """The node's own dataset. If it has none, `accept_run` puts the run's here."""
     is_new_node: bool = False
+    pause_on_battery: bool = False
     plan: DevicePlan | None = None
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
     state_bytes: int = 0
@@ -101,6 +103,7 @@ def prepare_training(
     config: NodeConfig,
     *,
     is_data_explicit: bool = False,
+    pause_on_battery: bool = False,
     ranks: Ranks | None = None,
     progress: Progress = SILENT,
 ) -> TrainingSetup:
@@ -108,9 +111,14 @@ def prepare_training(
 
     Args:
         is_data_explicit: Whether the user has passed the dataset at this start (see `load_own_dataset`).
+        pause_on_battery: The default of the option with this name.
     """
     require_extras("train")
-    training = TrainingSetup(config=config, ranks=ranks, is_new_node=not folder.has_genesis)
+    if config.pause_on_battery is not None:
+        pause_on_battery = config.pause_on_battery
+    training = TrainingSetup(
+        config=config, ranks=ranks, is_new_node=not folder.has_genesis, pause_on_battery=pause_on_battery
+    )
     if config.data:
         check_separate_folders(folder.path, Path(decode_dataset(config.data)))
     if config.device not in ("auto", "cpu"):
@@ -178,11 +186,11 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     thread = training.get_or_make_thread()
     try:
         trainer = await asyncio.wrap_future(thread.submit(build_trainer, session, training, opened))
+        idle = await asyncio.wrap_future(thread.submit(_make_idle_detector, training)) if config.only_idle else None
     except BaseException:
         opened.close()
         raise
-    idle = IdleDetector(SystemClock()) if config.only_idle else None
-    pauses = PausePolicy(session.folder.path, config.hours, idle)
+    pauses = PausePolicy(session.folder.path, config.hours, idle, pause_on_battery=training.pause_on_battery)
 
     # The statistics of earlier sessions continue if the dataset is at the same place.
     statistics = DatasetStatistics(name=dataset.name, num_bytes=dataset.num_bytes)
@@ -191,7 +199,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
     return Worker(
         node=session.node,
-        loop=partial(run_loop, trainer, thread, niceness=config.nice, save_position=opened.save_position),
+        loop=partial(run_loop, trainer, thread, niceness=config.nice, save_position=opened.save_position, idle=idle),
         folder=session.folder.path,
         dataset=statistics,
         get_reader_status=lambda: opened.get_status(trainer.data_wait_s),
@@ -203,6 +211,18 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     )
 
 
+def _make_idle_detector(training: TrainingSetup) -> IdleDetector:
+    import torch
+
+    from spikemesh.utils.system.activity import CpuMeter, GpuMeter
+
+    gpu = None
+    if training.plan is not None and training.plan.device == "cuda":
+        gpu = GpuMeter(str(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid))
+    root_pid = None if training.ranks is None else os.getppid()  # The other ranks are children of torchrun too.
+    return IdleDetector(CpuMeter(root_pid), gpu)
+
+
 async def run_loop(
     trainer: Trainer,
     thread: Executor,
@@ -210,13 +230,23 @@ async def run_loop(
     *,
     niceness: int = 0,
     save_position: Callable[[Position], None] | None = None,
+    idle: IdleDetector | None = None,
 ) -> None:
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
+    import torch
+
     learner = trainer.learner
     jobs = JobThread(make_low_priority_thread(niceness))
-    hook = StepHook(learner, worker, run_now if learner.mirror is None else jobs.start)
+    hook = StepHook(
+        learner,
+        worker,
+        run_now if learner.mirror is None else jobs.start,
+        on_pause=torch.cuda.empty_cache,  # Other programs get the memory of the activations and the gradients.
+        before_step=idle.hold_still_if_due if idle else lambda: None,
+    )
     try:
-        await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
+        with keep_awake(lambda: worker.is_training and not is_on_battery()):
+            await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
     except BaseException:
         # A background job may be waiting for a loss from the loop, or for the end of a pause. End those waits,
         # because `jobs.close` waits for the job.

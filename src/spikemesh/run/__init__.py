@@ -26,6 +26,6 @@ A node's files and state:
     restore: Older merged models that no message can delete.
     config: The node's saved options.
     pause: Decides when training is paused.
-    idle: Detects whether other programs are using the CPU.
+    idle: Detects whether other programs are using the machine.
     monitor: The statistics, notices and event log of a running node.
 """

@@ -1,4 +1,4 @@
-"""Decide when training is paused: on request, outside the configured hours, or while the machine is busy.
+"""Decide when training is paused: on request, outside the configured hours, on battery, or while the machine is busy.
 
 The reason for a pause is a `Notice`. It is a warning, so that a training script which stands still says why.
 
@@ -9,6 +9,7 @@ can request a pause at any time, and the pause survives restarts.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,7 @@ from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import read_file, remove_file
+from spikemesh.utils.system.power import is_on_battery
 from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
 
 FILE_NAME = "pause.json"
 YEAR_3000_S = 32_503_680_000
+
+BATTERY_PERIOD_S = 5.0
+"""How often to ask for the battery's state, which can take longer than a small model's step."""
 
 
 class Pause(msgspec.Struct, frozen=True):
@@ -80,15 +85,24 @@ def write_pause(folder: Path, pause: Pause | None) -> None:
 
 
 class PausePolicy:
-    """Pauses training on the user's request, outside `hours` (such as "22-7"), or while `idle` finds the CPU busy."""
+    """Pauses training on the user's request, outside `hours` (such as "22-7"), on battery, or on a busy machine."""
 
     def __init__(
-        self, folder: Path, hours: str = "", idle: IdleDetector | None = None, now_s: Callable[[], float] = time.time
+        self,
+        folder: Path,
+        hours: str = "",
+        idle: IdleDetector | None = None,
+        now_s: Callable[[], float] = time.time,
+        *,
+        pause_on_battery: bool = False,
     ) -> None:
         self._folder = folder
         self._hours = parse_hours(hours) if hours else ()
         self._idle = idle
         self._now_s = now_s
+        self._pause_on_battery = pause_on_battery
+        self._battery_read_at_s = -math.inf
+        self._was_on_battery = False
 
     def get_reason(self) -> Notice | None:
         """Return why training is paused, or None if it may run. Call this between steps."""
@@ -97,9 +111,20 @@ class PausePolicy:
             return pause.describe(self._folder.absolute(), now_s)
         if self._hours and (start := find_next_start(self._hours, now_s)) is not None:
             return Notice.warning(Code.PAUSED_OUTSIDE_HOURS, f"training is paused until {start}", next_start=start)
+        if self._pause_on_battery and self._is_on_battery(now_s):
+            hint = "Plug it in, or start the node with --no-pause-on-battery."
+            return Notice.warning(
+                Code.PAUSED_ON_BATTERY, "training is paused while the machine is on battery", hint=hint
+            )
         if self._idle is not None and self._idle.is_busy():
             return Notice.warning(Code.PAUSED_WHILE_BUSY, "training is paused while the machine is busy")
         return None
+
+    def _is_on_battery(self, now_s: float) -> bool:
+        if abs(now_s - self._battery_read_at_s) >= BATTERY_PERIOD_S:  # The clock may have been set back.
+            self._was_on_battery = is_on_battery()
+            self._battery_read_at_s = now_s
+        return self._was_on_battery
 
 
 def find_role_pause(role: str, folder: Path) -> Notice | None:

@@ -167,6 +167,11 @@ class Worker:
         if self._check_loss is not None and self.detector.is_check_due and not self.rounds.is_interrupted:
             await self._check_loss(self.detector)
 
+    @property
+    def is_training(self) -> bool:
+        """Whether the loop takes steps, and is neither paused nor waiting for data. Any thread may ask."""
+        return self._state == "training" and not (self.rounds.pause_reason or self._get_reader_status().wait_reason)
+
     def statistics(self) -> WorkerStatistics:
         rounds = self.rounds
         totals = self._totals

@@ -28,7 +28,6 @@ from spikemesh.run.config.parsing import (
     parse_duration,
     parse_hours,
 )
-from spikemesh.run.idle import check_idle_supported
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
@@ -77,6 +76,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0 uses as many as fit", ge=0)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
+    pause_on_battery: Annotated[bool | None, Meta(description="default: true, except in the Python API")] = None
     nice: Annotated[int, Meta(description="nice value of the work on the CPU", ge=0, le=MAX_NICENESS)] = NICENESS
     duration: Annotated[str, Meta(description="stop this long after each start, such as 2h")] = field(
         default="", name="for"
@@ -169,7 +169,6 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "eval-data": _check_dataset,
     "hub-token-for": _check_repo_id,
     "hours": parse_hours,
-    "only-idle": check_idle_supported,
     "for": parse_duration,
     "bind": check_bind,
     "bucket": _check_buckets,

@@ -89,6 +89,7 @@ def _wait_for_last_point(founder: NodeProcess) -> None:
 def _make_worker(folder: Path, name: str, seed: int, options: Mapping[str, object]) -> NodeProcess:
     own_seed = seed * 1000 + NAMES.index(name)
     arguments = ["--name", name, "--seed", str(own_seed), "--bind", "127.0.0.1:0", "--threads", "1"]
+    arguments.append("--no-pause-on-battery")  # The user is watching, and it takes only minutes.
     for option, value in options.items():
         if option == "data":
             value = decode_dataset(str(value))

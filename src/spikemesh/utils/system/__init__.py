@@ -1,9 +1,11 @@
 """Everything that differs between Linux, Windows and macOS. No other package asks which system it runs on.
 
 Modules:
+    activity: How much other programs use the CPU and the GPU.
     files: Opening, flushing, locking, renaming and deleting files, also while they are in use.
     folders: Where the system keeps settings and temporary files.
     memory: How much memory there is, and settings of the allocator.
+    power: The battery, and keeping the machine awake.
     process: Cores, priority, clocks and signals.
     terminal: The standard streams, and quoting for the user's shell.
     linux, windows: The calls into these systems' libraries, for the modules above.

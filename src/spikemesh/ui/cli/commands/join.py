@@ -158,7 +158,10 @@ def join(
         bool | None, _option(COMPUTE, "With --no-train, the node only stores and forwards updates. Default: --train.")
     ] = None,
     only_idle: Annotated[
-        bool | None, _option(SCHEDULE, "Train only while other programs are not using the CPU. Requires Linux.")
+        bool | None, _option(SCHEDULE, "Train only while other programs are using neither the CPU nor the GPU.")
+    ] = None,
+    pause_on_battery: Annotated[
+        bool | None, _option(SCHEDULE, "Pause training while a laptop is unplugged. Default: --pause-on-battery.")
     ] = None,
     duration: Annotated[
         str | None,
@@ -244,6 +247,7 @@ def join(
         "train": train,
         "hours": hours,
         "only-idle": only_idle,
+        "pause-on-battery": pause_on_battery,
         "nice": nice,
         "for": duration,
         "threads": threads,
@@ -270,7 +274,9 @@ def join(
         return _follow_rank_0(ranks)
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
-        prepare = partial(prepare_training, is_data_explicit="data" in options, ranks=ranks, progress=progress)
+        prepare = partial(
+            prepare_training, is_data_explicit="data" in options, pause_on_battery=True, ranks=ranks, progress=progress
+        )
         setup = prepare_join(run, folder, options, prepare, model=SPIKING_MODEL)
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.

@@ -34,7 +34,8 @@ def _describe_training(run: RunFolder) -> str:
     stats = run.read_statistics()
     config = run.read_config()
     role_reason = None if stats is None else find_role_pause(stats.role, run.path)
-    reason = role_reason or PausePolicy(run.path, config.hours).get_reason()
+    pauses = PausePolicy(run.path, config.hours, pause_on_battery=config.train and config.pause_on_battery is not False)
+    reason = role_reason or pauses.get_reason()
     if reason:
         return f"your pause has ended, but {reason}"
     is_done = stats is not None and stats.worker is not None and stats.worker.state == "done"
