@@ -58,7 +58,7 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
 UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "utils.units"})
 """Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
 
-UTILS = "utils.config utils.coordinates utils.files utils.hardware"
+UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
 NODE = "swarm.pooling swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
@@ -68,7 +68,8 @@ LM = "lm lm.tokenizer lm.layers lm.model lm.inference lm.data lm.train lm.preset
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
     **{name: _layer("a new module here needs its own entry in LAYERS") for name in ("utils", "swarm", "ui")},
-    "utils.system": _layer("the operating system is below everything", "", "platformdirs", "psutil"),
+    "utils.system": _layer("the operating system is below everything", "", "platformdirs", "psutil wakepy"),
+    "utils.system.activity": _layer("only a worker with --only-idle imports this", "", "psutil pynvml"),
     "notices": _layer("a notice is plain data", "", "msgspec"),
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),

@@ -106,7 +106,7 @@ class GpuMeter:
             return None
 
     def measure_others(self) -> float | None:
-        """Return the utilization by other programs since the last call, or None if the driver cannot tell them apart."""
+        """Return the utilization by other programs since the last call, or None if the driver cannot separate it."""
         if self._handle is None:
             return None
         try:
