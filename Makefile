@@ -88,6 +88,8 @@ check: develop
 	$(BIN)/ruff format --check .
 	$(BIN)/clang-format --dry-run --Werror $(C_SOURCES)
 	$(BIN)/mypy
+	$(BIN)/mypy --platform win32 --cache-dir build/mypy-win32 src/spikemesh/utils/system
+	$(BIN)/mypy --platform darwin --cache-dir build/mypy-darwin src/spikemesh/utils/system
 
 # Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.
 bench: develop

@@ -216,13 +216,14 @@ def try_lock(fd: int, *, shared: bool = False) -> bool:
     """Lock an open file until it is closed or unlocked. If the lock is taken, return False at once."""
     if sys.platform == "win32":
         return windows.try_lock(fd, shared=shared)
-    try:
-        fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-            raise
-        return False
-    return True
+    else:
+        try:
+            fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+                raise
+            return False
+        return True
 
 
 def unlock(fd: int) -> None:
