@@ -1,4 +1,4 @@
-"""Test an installed wheel as a user would. Both `.ci/smoke` and cibuildwheel run this script.
+"""Test an installed wheel as a user would. `.ci/smoke`, `make test-windows` and the wheel workflow run this script.
 
 The environment needs the extra `node` and must not have torch. With `--train`, it needs the extra `all` instead.
 """
@@ -9,7 +9,7 @@ import argparse
 import json
 import os
 import subprocess
-import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -37,14 +37,15 @@ from spikemesh.swarm.store import Store
 from spikemesh.ui.dashboard.page import render_page
 
 ROOT = Path(__file__).resolve().parent.parent
-SPIKEMESH = Path(sys.executable).with_name("spikemesh")
+SPIKEMESH = Path(sysconfig.get_path("scripts"), "spikemesh")
 TEXT = ROOT / "LICENSE"
 HANG_S = 300
+MODULE_SUFFIXES = (".so", ".pyd")
 
 
 def run_command(*arguments: str | Path) -> str:
     """Run the installed `spikemesh` command, check that it succeeds, and return its output."""
-    return subprocess.check_output([SPIKEMESH, *arguments], text=True, timeout=HANG_S)
+    return subprocess.check_output([SPIKEMESH, *arguments], encoding="utf-8", timeout=HANG_S)
 
 
 def measure_bits_per_byte(model: str | Path) -> float:
@@ -56,7 +57,7 @@ def list_package_sources() -> set[str]:
     sources = set()
     for path in (ROOT / "src" / "spikemesh").rglob("*"):
         relative = path.relative_to(ROOT / "src")
-        if path.is_file() and "cpp" not in relative.parts and path.suffix not in (".pyc", ".so"):
+        if path.is_file() and "cpp" not in relative.parts and path.suffix not in (".pyc", *MODULE_SUFFIXES):
             sources.add(relative.as_posix())
     return sources
 
@@ -142,7 +143,7 @@ def check_contents() -> None:
         added_by_pip = file.suffix == ".pyc" or file.parts[0] == ".."
         if not added_by_pip and not file.parts[0].endswith(".dist-info"):
             installed.add(file.as_posix())
-    modules = {name for name in installed if name.endswith(".so")}
+    modules = {name for name in installed if name.endswith(MODULE_SUFFIXES)}
     assert len(modules) == 1, f"expected one compiled module, found {modules}"
     sources = list_package_sources()
     assert not sources - installed, f"the wheel lacks {sources - installed}"

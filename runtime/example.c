@@ -10,12 +10,45 @@
 
 #include "spikemesh.h"
 
+#ifdef _WIN32
+// By default, Windows converts arguments and paths to a legacy code page, and writes "\r\n" for "\n".
+#include <fcntl.h>
+#include <io.h>
+#include <windows.h>
+
+// Returns the program's arguments in UTF-8. They live until it exits.
+static char **get_utf8_arguments(int *argc) {
+    wchar_t **wide = CommandLineToArgvW(GetCommandLineW(), argc);
+    char **argv = wide ? calloc((size_t)*argc + 1, sizeof *argv) : NULL;
+    if (!argv) abort();
+    for (int i = 0; i < *argc; i++) {
+        int size = WideCharToMultiByte(CP_UTF8, 0, wide[i], -1, NULL, 0, NULL, NULL);
+        argv[i] = malloc((size_t)size);
+        if (!argv[i]) abort();
+        WideCharToMultiByte(CP_UTF8, 0, wide[i], -1, argv[i], size, NULL, NULL);
+    }
+    return argv;
+}
+
+static FILE *open_utf8_path(const char *path) {
+    static wchar_t wide[32768];  // as long as a command line can be
+    MultiByteToWideChar(CP_UTF8, 0, path, -1, wide, sizeof wide / sizeof *wide);
+    return _wfopen(wide, L"rb");
+}
+
+// A long has 32 bits on Windows.
+#define fseek _fseeki64
+#define ftell _ftelli64
+#else
+static FILE *open_utf8_path(const char *path) { return fopen(path, "rb"); }
+#endif
+
 // Returns a file's contents, or NULL with the reason in errno. With mmap instead, processes would share one copy.
 static void *read_file(const char *path, size_t *size) {
-    FILE *file = fopen(path, "rb");
+    FILE *file = open_utf8_path(path);
     if (!file) return NULL;
     getc(file);  // A folder can be opened, but not read.
-    long length = ferror(file) || fseek(file, 0, SEEK_END) != 0 ? -1 : ftell(file);
+    int64_t length = ferror(file) || fseek(file, 0, SEEK_END) != 0 ? -1 : ftell(file);
     void *contents = length < 0 ? NULL : malloc((size_t)length + 1);  // malloc(0) may return NULL.
     if (contents) {
         rewind(file);
@@ -68,6 +101,10 @@ static bool continue_prompt(sm_model *model, const char *prompt, uint64_t num_by
 }
 
 int main(int argc, char **argv) {
+#ifdef _WIN32
+    argv = get_utf8_arguments(&argc);
+    _setmode(_fileno(stdout), _O_BINARY);
+#endif
     uint64_t num_bytes = 200;
     uint64_t seed = 0;
     bool is_valid = argc >= 3 && argc <= 5;

@@ -2,7 +2,7 @@
 # The configuration of cibuildwheel is in pyproject.toml.
 #
 # This workflow has never run. It passes actionlint, and .ci/smoke runs the same test script on x86-64 Linux.
-# The wheels for ARM and macOS are untested.
+# `make test-windows` runs it under Wine, but it has never run on Windows. The wheels for ARM and macOS are untested.
 name: Wheels
 
 on:
@@ -36,3 +36,47 @@ jobs:
           name: wheels-${{ matrix.runner }}
           path: dist/*.whl
           if-no-files-found: error
+
+  build-windows:
+    # The kernels need GCC, so this wheel is cross-compiled, with the compiler that CI tests.
+    runs-on: ubuntu-24.04
+    container: python:3.11-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Install micromamba, which provides the headers of Python for Windows
+        uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
+      - run: make wheel-windows
+      - uses: actions/upload-artifact@v6
+        with:
+          name: wheels-windows
+          path: dist/*.whl
+          if-no-files-found: error
+
+  test-windows:
+    needs: build-windows
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.13", "3.14"]
+    runs-on: windows-2025
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - uses: actions/download-artifact@v6
+        with:
+          name: wheels-windows
+          path: dist
+      - name: Install the wheel
+        shell: bash
+        run: python -m pip install --only-binary ':all:' --constraint constraints.txt "$(echo dist/*.whl)[all]"
+      - run: python .ci/check_wheel.py --train

@@ -9,6 +9,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+#ifdef _WIN32
+#include <fcntl.h>
+#include <io.h>
+#endif
+
 #include "spikemesh.h"
 
 static sm_model *open_path(const char *path) {
@@ -78,6 +83,10 @@ static void print_sample(sm_model *model, size_t size, char **options) {
 }
 
 int main(int argc, char **argv) {
+#ifdef _WIN32
+    _setmode(_fileno(stdin), _O_BINARY);
+    _setmode(_fileno(stdout), _O_BINARY);
+#endif
     assert(argc == 3 || argc == 7);
     sm_model *model = open_path(argv[1]);
     if (!model) return 1;
