@@ -1,4 +1,4 @@
-"""The exceptions that spikemesh raises, and checks for optional dependencies.
+"""The exceptions that spikemesh raises, checks for optional dependencies, and advice on changing the installation.
 
 An error has its own class only if some caller handles it separately. Misuse of the Python API raises `ValueError`.
 
@@ -30,9 +30,12 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
 
 from __future__ import annotations
 
+import json
 import re
+import sys
 from collections.abc import Mapping
 from os import PathLike
+from pathlib import Path
 
 
 class SpikemeshError(Exception):
@@ -84,11 +87,8 @@ class MissingPackage(SpikemeshError, ImportError):
     def __init__(self, packages: Mapping[str, str], what: str) -> None:
         *others, last = packages
         names, verb = (f"{', '.join(others)} and {last}", "are") if others else (last, "is")
-        extras = ",".join(dict.fromkeys(packages.values()))
-        command = f'pip install ".[{extras}]"'
-        super().__init__(
-            f"{what} needs {names}, which {verb} not installed. In the spikemesh source folder, run: {command}"
-        )
+        advice = advise_extras(*dict.fromkeys(packages.values()))
+        super().__init__(f"{what} needs {names}, which {verb} not installed. {advice}")
 
 
 class InsufficientMemory(SpikemeshError):
@@ -163,6 +163,37 @@ def join_sentences(*sentences: str) -> str:
             text += " " if text.endswith((".", "?")) else ". "
         text += sentence
     return text
+
+
+def read_install_command(*extras: str) -> str | None:
+    """Return the command with which a volunteer has installed spikemesh, or None after any other kind of installation.
+
+    The command also upgrades and repairs, and it adds `extras`. `utils/system/install.py` has recorded it. It never
+    comes from a ticket or a peer, who could otherwise make the user run their code.
+    """
+    try:
+        record = json.loads(Path(sys.prefix, "spikemesh-install.json").read_bytes())
+    except (OSError, ValueError):
+        return None
+    return str(record["add_command"].replace("{extras}", " ".join(extras)) if extras else record["command"])
+
+
+def advise_extras(*extras: str) -> str:
+    """Return a sentence that ends with the command that installs these extras."""
+    if command := read_install_command(*extras):
+        return f"Run: {command}"
+    return f'In the spikemesh source folder, run: pip install ".[{",".join(extras)}]"'
+
+
+def advise_upgrade() -> str:
+    """Return the hint for a node that has met something from a later version of spikemesh."""
+    if command := read_install_command():
+        how = f"run `{command}`"
+    elif (Path(__file__).parents[2] / ".git").exists():  # An editable installation runs in its clone.
+        how = "run `git pull && make install` in its source folder"
+    else:
+        how = "get the run's wheel from its organizer, and run `pip install --force-reinstall WHEEL`"
+    return f"This spikemesh is probably too old. To upgrade it, {how}."
 
 
 def check_is_list(value: object, what: str) -> None:

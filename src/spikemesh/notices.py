@@ -54,6 +54,7 @@ class Code(StrEnum):
     PEER_DIVERGED = auto()
     NO_PEERS_REACHABLE = auto()
     GREETING_FAILED = auto()
+    VERSION_TOO_OLD = auto()
     SYNC_FAILED = auto()
     USING_PUBLIC_RELAYS = auto()
     RELAYS_DIFFER = auto()

@@ -92,8 +92,8 @@ class StepTimes(NamedTuple):
 def read_preset(folder: RunFolder) -> Preset:
     """Return the configs of the run in `folder`. The model's config includes its tokenizer."""
     genesis = folder.read_genesis()
-    train_config = TrainConfig.from_dict(genesis.train)
-    return Preset(read_model_config(genesis), train_config, OuterConfig.from_dict(genesis.outer))
+    train_config = TrainConfig.from_run(genesis.train)
+    return Preset(read_model_config(genesis), train_config, OuterConfig.from_run(genesis.outer))
 
 
 def measure_steps(folder: RunFolder, plan: DevicePlan, *, num_steps: int, progress: Progress) -> StepSpeed:

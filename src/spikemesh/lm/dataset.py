@@ -18,7 +18,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.lm.data.listing import Excluded, Folder, Hub, Listing, Web, check_shareable
 from spikemesh.run.backups import read_original
 from spikemesh.run.folder import VALIDATION, RunFolder
@@ -78,6 +78,8 @@ def _decode_run_dataset(data: bytes) -> RunDataset:
         # A description that exceeds the limit is cut off, and so fails to decode.
         decompressed = zlib.decompressobj().decompress(data, MAX_DECODED_BYTES)
         dataset = msgspec.msgpack.decode(decompressed, type=RunDataset)
+    except msgspec.ValidationError as error:  # For example, a new field or a new kind of origin.
+        raise UnsupportedFormat(f"cannot read the run's dataset: {error!s:.200}", hint=advise_upgrade()) from error
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise InvalidData(f"the description of the run's dataset is malformed: {error}") from error
     if isinstance(dataset.source, Listing):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
-from spikemesh.errors import InvalidData, ModelMismatch, TicketError
+from spikemesh.errors import ModelMismatch, TicketError, UnsupportedFormat, advise_upgrade
 from spikemesh.lm.pretrained import find_model
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.swarm.crdt import Genesis
@@ -38,13 +38,13 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
         InvalidData: If this version of spikemesh cannot build the model.
     """
     from spikemesh.diloco.model_functions import refuse_attached_model  # This is slow to import.
-    from spikemesh.lm.model import parse_model_config
+    from spikemesh.lm.model import ModelConfig
 
     if genesis.architecture != ARCHITECTURE:
         refuse_attached_model()
-    config = parse_model_config(genesis.model)
+    config = ModelConfig.from_run(genesis.model)
     if config.layout.tensor_specs() != genesis.tensors:
-        raise InvalidData("the run's tensor layout does not match its model config; another version created the run")
+        raise UnsupportedFormat("the run's tensor layout does not match its model config.", hint=advise_upgrade())
     return config
 
 

@@ -64,8 +64,8 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
         InvalidData: If the run's model is not one that this version of spikemesh can build.
         SpikemeshError: If a sealer lacks torch, usable text, its device or enough memory.
     """
-    train_config = TrainConfig.from_dict(genesis.train)
-    preset = Preset(read_model_config(genesis), train_config, OuterConfig.from_dict(genesis.outer))
+    train_config = TrainConfig.from_run(genesis.train)
+    preset = Preset(read_model_config(genesis), train_config, OuterConfig.from_run(genesis.outer))
     get_text = cache(partial(open_eval_text, genesis, config))
 
     def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:

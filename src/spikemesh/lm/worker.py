@@ -149,7 +149,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     # only the garbage collector frees their weights.
     gc.collect()
     model_config = read_model_config(genesis)
-    train_config = TrainConfig.from_dict(genesis.train)
+    train_config = TrainConfig.from_run(genesis.train)
     thread = training.get_or_make_thread()
     device = thread.submit(select_device, training.config.device, model_config, train_config).result()
     # A GPU would stand idle whenever the thread that launches its kernels had to yield to another program. On a CPU,
@@ -167,7 +167,7 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) 
 
     return plan_training(
         read_model_config(genesis),
-        TrainConfig.from_dict(genesis.train),
+        TrainConfig.from_run(genesis.train),
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
@@ -276,7 +276,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     assert dataset is not None and plan is not None, "call accept_run first"
     genesis = session.node.ledger.genesis
     model_config = read_model_config(genesis)
-    train_config = TrainConfig.from_dict(genesis.train)
+    train_config = TrainConfig.from_run(genesis.train)
     events = session.node.events
     if dataset.summary is not None:
         events.emit(dataset.summary)
@@ -299,7 +299,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     return make_trainer(
         model_config,
         train_config,
-        OuterConfig.from_dict(genesis.outer),
+        OuterConfig.from_run(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
         opened.pieces,
         position=opened.read_position(),

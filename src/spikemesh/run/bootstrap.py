@@ -20,10 +20,12 @@ from typing import NamedTuple, TypeVar
 from spikemesh.errors import (
     BlobMissing,
     InvalidData,
+    OtherProtocol,
     PeerRefused,
     PeerUnreachable,
     StoreCorrupt,
     TransportError,
+    UnsupportedFormat,
     join_sentences,
 )
 from spikemesh.notices import Code, Notice
@@ -99,7 +101,7 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
     """Download the genesis without a `Hello`. This node may still refuse the run, but the peer would remember it."""
     try:
         return await fetch_genesis(transport, peer, contact.run_id)
-    except PeerRefused:
+    except (PeerRefused, OtherProtocol):
         raise
     except PeerUnreachable as error:
         raise PeerUnreachable(
@@ -232,6 +234,8 @@ async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
     for source in sources:
         try:
             return await source()
+        except UnsupportedFormat:  # Every source has the same data.
+            raise
         except (TransportError, InvalidData) as error:
             errors.append(error)
     if len(errors) == 1:

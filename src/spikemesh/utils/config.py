@@ -12,7 +12,7 @@ from typing import Any, Self
 
 import msgspec
 
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
 
 
 class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,13 +45,24 @@ class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
         """
         if unknown := sorted(values.keys() - cls.__struct_fields__):
             raise InvalidData(
-                f"unknown config key {unknown[0][:64]!r}; it may come from another version of spikemesh. "
-                f"Valid keys: {', '.join(cls.__struct_fields__)}"
+                f"unknown config key {unknown[0][:64]!r}.", hint=f"Valid keys: {', '.join(cls.__struct_fields__)}"
             )
         try:
             return cls(**values)
         except ValueError as error:
             raise InvalidData(str(error)) from error
+
+    @classmethod
+    def from_run(cls, values: Mapping[str, object]) -> Self:
+        """Like `from_dict`, for values that another spikemesh has accepted and put into a run or a model file.
+
+        Raises:
+            UnsupportedFormat: This version does not know a key or a value.
+        """
+        try:
+            return cls.from_dict(values)
+        except InvalidData as error:
+            raise UnsupportedFormat(error.problem, hint=advise_upgrade()) from error
 
     def to_dict(self) -> dict[str, bool | int | float | str]:
         """Return all fields by name, in the order of their definition."""

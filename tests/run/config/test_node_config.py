@@ -81,7 +81,7 @@ def test_non_utf8_path_round_trip() -> None:
         ('bucket = "s3://name/x?token=secret"', "bucket: Expected `array`"),
         ('relay = "https://name:secret@relay.example.org"', "relay: expected a relay"),
         ("keep-gb = nan", "keep-gb = nan"),
-        ("version = 2", "install a newer one"),
+        ("version = 2", "too old"),
         ("data = /home", "line 1"),
         ("\udcff\0", "line 1"),
     ],

@@ -170,7 +170,7 @@ def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder
     assert (
         code == 7
         and "has format 9" in findings["folder"]["message"]
-        and "Install the version" in findings["folder"]["message"]
+        and "too old" in findings["folder"]["message"]
     )
 
 
@@ -385,4 +385,4 @@ def test_peer_with_other_protocol_version(node: RunFolder) -> None:
     assert findings["peers"].state == "error" and findings["peers"].code == 4
     (peer,) = (finding for name, finding in findings.items() if name.startswith("peer "))
     assert "incompatible version of the spikemesh protocol" in peer.message
-    assert "Install the version" in findings["peers"].hint
+    assert "too old" in findings["peers"].hint

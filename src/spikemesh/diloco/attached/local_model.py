@@ -41,7 +41,7 @@ class AttachedLocalModel(LocalModel):
         ledger = session.node.ledger
         genesis = ledger.genesis
         self._model = model
-        self._config = AttachConfig.from_dict(genesis.train)
+        self._config = AttachConfig.from_run(genesis.train)
         self._initial_lr = find_peak_lr(model.optimizers)
         self._peak_lr = self._initial_lr  # The highest learning rate that the schedule has reached.
         self._has_clipped = False
@@ -56,7 +56,7 @@ class AttachedLocalModel(LocalModel):
         multipliers = zip(self.weights.spans.values(), find_lr_multipliers(model), strict=True)
         outer = OuterOptimizer(
             self._mirror,
-            OuterConfig.from_dict(genesis.outer),
+            OuterConfig.from_run(genesis.outer),
             fixed_point_exponent=genesis.fixed_point_exponent,
             lr_multipliers=[LrMultiplier(span, factor) for span, factor in multipliers],
             merged=theta,

@@ -87,7 +87,7 @@ class AttachedScreener:
             stop = start + spec.num_coordinates
             multipliers.append(LrMultiplier(slice(start, stop), factor))
             start = stop
-        topk_fraction = OuterConfig.from_dict(genesis.outer).topk_fraction
+        topk_fraction = OuterConfig.from_run(genesis.outer).topk_fraction
         return PoolingModel(
             compute_gradient=self.compute_gradient,
             compare_losses=self.compare_losses,

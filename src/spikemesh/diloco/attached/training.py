@@ -74,7 +74,7 @@ class AttachedTraining:
         """Interpret the argument `sync_every` of `attach`."""
         if self._sync_every != "auto":
             return RoundLength(self._sync_every)
-        config = AttachConfig.from_dict(genesis.train)
+        config = AttachConfig.from_run(genesis.train)
         return RoundLength(config.sync_every, is_fixed=config.is_fixed)
 
     async def make_worker(self, session: NodeSession) -> Worker:

@@ -1,4 +1,4 @@
-from .config import ModelConfig, parse_model_config
+from .config import ModelConfig
 from .file_format import read_model_file, write_model_file
 from .fused import FusedModel
 from .fused_check import find_fused_problem
@@ -25,7 +25,6 @@ __all__ = [
     "initialize",
     "iter_initial_tensors",
     "measure_spike_rates",
-    "parse_model_config",
     "read_model_file",
     "write_model_file",
 ]

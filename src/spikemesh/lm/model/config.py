@@ -29,13 +29,11 @@ of binary LIF neurons.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from functools import cached_property
 from typing import Annotated
 
 from msgspec import Meta
 
-from spikemesh.errors import UnsupportedFormat
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.lif import MAX_EVENT
 from spikemesh.lm.layers.connectivity import COPY_WINDOW
@@ -225,20 +223,3 @@ class ModelConfig(BaseConfig, frozen=True, kw_only=True, dict=True):
             role=Role.HEAD, source="head.input", num_inputs=self.d_embedding, num_outputs=self.vocab_size, num_groups=1
         )
         return matrices
-
-
-def parse_model_config(values: Mapping[str, object]) -> ModelConfig:
-    """Build a config from the untrusted values in a run's definition or a model file.
-
-    Raises:
-        UnsupportedFormat: This version of spikemesh does not know one of the keys.
-        InvalidData: A value has the wrong type or is out of bounds.
-    """
-    unknown = sorted(values.keys() - ModelConfig.__struct_fields__)
-    if unknown:
-        raise UnsupportedFormat(
-            f"unknown model config key {unknown[0][:40]!r}.",
-            hint="Upgrade spikemesh, or use the version that created an older model. A node can also store and "
-            "forward updates without training (--no-train).",
-        )
-    return ModelConfig.from_dict(values)

@@ -16,7 +16,7 @@ from typing import Any, cast, get_args
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
+from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.model.metadata import build_model_metadata, parse_model_metadata
 from spikemesh.lm.model.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
@@ -66,7 +66,7 @@ def read_model_file(path: Path) -> ModelWeights:
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:
     """Validate the arrays of a compact file. The index may be stale or missing: `runtime_file` checks it on use."""
     if weight_format not in get_args(WeightFormat):
-        raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}. Upgrade spikemesh")
+        raise UnsupportedFormat(f"unknown weight format {weight_format[:40]!r}.", hint=advise_upgrade())
     layout = config.layout
     stored = get_stored_shapes(layout, cast("WeightFormat", weight_format))
     stored[SHUFFLE_SEED_NAME] = np.dtype(np.int64), ()

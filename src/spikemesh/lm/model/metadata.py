@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 
 from spikemesh.errors import InvalidData
-from spikemesh.lm.model.config import ModelConfig, parse_model_config
+from spikemesh.lm.model.config import ModelConfig
 
 MODEL_KEY = "spikemesh.model"
 MAX_CONFIG_BYTES = 1 << 19
@@ -38,4 +38,4 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
         raise InvalidData(f"expected JSON under {MODEL_KEY!r} in the file's metadata: {error!s:.100}") from error
     if not isinstance(values, dict):
         raise InvalidData(f"expected a JSON object under {MODEL_KEY!r}, got {type(values).__name__}")
-    return parse_model_config(values)
+    return ModelConfig.from_run(values)

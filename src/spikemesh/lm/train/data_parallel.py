@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data.stream import BatchStream
-from spikemesh.lm.model import ModelConfig, SpikingLM, parse_model_config
+from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
 from spikemesh.lm.train.agreement import check_device
 from spikemesh.lm.train.config import TrainConfig
@@ -114,7 +114,7 @@ def follow(ranks: Ranks) -> None:
 
 
 def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
-    config = parse_model_config(setup.model)
+    config = ModelConfig.from_dict(setup.model)
     train_config = TrainConfig.from_dict(setup.train)
     if setup.plan.device == "cuda":
         _select_gpu()

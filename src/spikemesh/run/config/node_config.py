@@ -18,7 +18,7 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.errors import DataError, StoreError, TransportError
+from spikemesh.errors import DataError, StoreError, TransportError, advise_upgrade
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -265,7 +265,7 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
         options = tomllib.loads(_ENTRY.sub(blank_unless_needed, data.decode(errors="replace")))
         version = options.pop("version", VERSION)
         if version != VERSION:
-            raise ValueError(f"version = {version!r}, but this spikemesh reads version {VERSION}; install a newer one")
+            raise StoreError(f"{path} has version = {version!r}, but only {VERSION} is known.", hint=advise_upgrade())
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError, TransportError) as error:  # The last is for a bucket of an unknown kind.
         problem = "it is nested too deeply" if isinstance(error, RecursionError) else error

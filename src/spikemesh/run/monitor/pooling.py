@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from spikemesh.errors import advise_upgrade
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.units import format_count, format_duration
 
@@ -81,10 +82,7 @@ REASONS = {
         "Training continues on the current model. If this goes on, check that this node reaches its peers.",
     ),
     "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
-    "invalid": Reason(
-        "it breaks the run's rules",
-        "Install the version of spikemesh that the run uses, and do not change the run's settings.",
-    ),
+    "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
     "empty": Reason(
         "it changes almost nothing",
         "Check that the training loss falls. With your own training loop, check that the learning rate is not zero.",

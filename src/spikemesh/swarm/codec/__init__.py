@@ -53,6 +53,7 @@ from spikemesh.swarm.codec.quantizer import DENSE, TOP_K, Codebook, TiledTopK, d
 from spikemesh.swarm.codec.records import (
     MAX_RECORD_BYTES,
     compute_run_id,
+    decode_downloaded_genesis,
     decode_genesis,
     decode_record,
     decode_stored_record,

@@ -26,7 +26,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InvalidData, UnsupportedFormat
 from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
 from spikemesh.swarm.codec.decisions import MAX_DECISIONS
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
@@ -268,7 +268,8 @@ def decode_message(data: bytes) -> Message:
     """Decode and validate a message from a peer.
 
     Raises:
-        InvalidData: If the message is malformed, a field is out of range, or the peer's protocol version is too old.
+        InvalidData: If the message is malformed, or a field is out of range.
+        UnsupportedFormat: If the peer's protocol version is too old.
     """
     if len(data) > MAX_MESSAGE_BYTES:
         raise InvalidData(f"a message may have at most {MAX_MESSAGE_BYTES} bytes, got {len(data)}")
@@ -282,7 +283,7 @@ def decode_message(data: bytes) -> Message:
         case Hello():
             check_peer(message.address)
             if message.version < PROTOCOL_VERSION:
-                raise InvalidData(f"the peer uses protocol version {message.version} instead of {PROTOCOL_VERSION}")
+                raise UnsupportedFormat(f"the peer uses protocol {message.version} instead of {PROTOCOL_VERSION}")
         case Welcome():
             for peer in message.peers:
                 check_peer(peer)

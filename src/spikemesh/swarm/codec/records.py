@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from blake3 import blake3
 
-from spikemesh.errors import InvalidData, UnsupportedFormat
+from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_BUFFERS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
@@ -172,25 +172,35 @@ def decode_genesis(data: bytes) -> Genesis:
         raise InvalidData(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
     header = parse(_HEADER_DECODER, data, "genesis")
     for problem in _find_compatibility_problems(header.format, header.rules):
-        raise UnsupportedFormat(problem)
+        hint = "Install the version that created the run." if header.format < FORMAT else advise_upgrade()
+        raise UnsupportedFormat(problem, hint=hint)
     genesis = parse_canonical(_GENESIS_DECODER, data, "genesis")
     for problem in _find_genesis_problems(genesis):
         raise InvalidData(problem)
     return genesis
 
 
+def decode_downloaded_genesis(data: bytes, run_id: bytes) -> Genesis:
+    """Decode the genesis of the run `run_id`. The hash is checked first, so that no peer can fake a later version.
+
+    Raises:
+        InvalidData: If `data` does not have that hash.
+        UnsupportedFormat: If it has, and is therefore what the run's founder wrote, but this version cannot read it.
+    """
+    if blake3(data).digest() != run_id:
+        raise InvalidData(f"the downloaded genesis does not belong to run {run_id.hex()[:8]}")
+    try:
+        return decode_genesis(data)
+    except InvalidData as error:
+        raise UnsupportedFormat(error.problem, hint=error.hint or advise_upgrade()) from error
+
+
 def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
     """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
     if format_version != FORMAT:
-        yield (
-            f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}. "
-            "Install the version that created the run."
-        )
+        yield f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}"
     elif unknown := sorted(set(rules) - SUPPORTED_RULES):
-        yield (
-            f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200}). "
-            "Install a newer version to join the run."
-        )
+        yield f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200})"
 
 
 def compute_run_id(genesis: Genesis) -> bytes:

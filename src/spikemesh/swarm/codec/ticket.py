@@ -29,7 +29,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
-from spikemesh.errors import InvalidData, TicketError
+from spikemesh.errors import InvalidData, TicketError, advise_upgrade
 from spikemesh.swarm.codec.canonical import Hash, Id, encode, parse
 from spikemesh.swarm.codec.messages import MAX_ADDRESSES, Address, PeerInfo, Relay, check_peer
 
@@ -109,7 +109,7 @@ def encode_ticket(
     try:
         decode_ticket(text)
     except TicketError as error:
-        raise ValueError(f"cannot create a ticket from this run id, address and buckets: {error}") from error
+        raise ValueError(f"cannot create a ticket from this run id, address and buckets: {error.problem}") from error
     return text
 
 
@@ -120,6 +120,8 @@ def decode_ticket(text: str) -> Ticket:
         TicketError: If the ticket is mistyped, incomplete or from an incompatible version.
     """
     compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower().removeprefix("\ufeff")
+    if re.match(r"spikemesh[4-9][a-z2-7]{64}", compact):
+        raise TicketError("the ticket is from a later version of spikemesh.", hint=advise_upgrade())
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",
@@ -141,7 +143,8 @@ def decode_ticket(text: str) -> Ticket:
             check_peer(peer)
         return Ticket(fields.run_id, peers, fields.buckets, fields.invite, fields.relays)
     except InvalidData as error:
-        raise TicketError(f"the ticket is intact, but from an incompatible version of spikemesh: {error}") from error
+        problem = f"the ticket is intact, but from an incompatible version of spikemesh: {error}"
+        raise TicketError(problem, hint=advise_upgrade()) from error
 
 
 def _encode_base32(data: bytes) -> str:

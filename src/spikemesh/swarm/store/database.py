@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
-from spikemesh.errors import StoreError
+from spikemesh.errors import StoreError, advise_upgrade
 from spikemesh.utils.files.os_errors import corruption_error, os_errors, sqlite_errors
 from spikemesh.utils.system.files import sync_path
 
@@ -150,10 +150,9 @@ def check_format(path: Path, connection: sqlite3.Connection) -> None:
         return
     if version == 0 or _read_schema(connection) == _build_expected_schema():  # The schema names its format too.
         raise corruption_error(path, "it is empty, or its header has changed")
-    raise StoreError(
-        f"{path} has format {version}, but this spikemesh reads format {FORMAT}. Install the version "
-        "that wrote this file, or join the run in a new folder."
-    )
+    hint = "Install the version that wrote this file, or join the run in a new folder."
+    problem = f"{path} has format {version}, but this spikemesh reads format {FORMAT}."
+    raise StoreError(problem, hint=advise_upgrade() if version > FORMAT else hint)
 
 
 def _check_header(path: Path) -> None:

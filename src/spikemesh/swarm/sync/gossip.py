@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
+from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import Hello, Message, Receipt, Refusal, Submission, Welcome
 from spikemesh.swarm.codec.decisions import count_roster_bytes
@@ -258,9 +258,10 @@ class GossipBackend:
         try:
             welcome = await call_peer(self._transport, address, self.make_hello(), Welcome, timeout_s)
         except (PeerUnreachable, InvalidData) as error:
-            self._events.emit(
-                Notice.failure(Code.GREETING_FAILED, "greet a peer", error, level="debug", peer=address.id.hex())
-            )
+            notice = Notice.failure(Code.GREETING_FAILED, "greet a peer", error, level="debug", peer=address.id.hex())
+            if isinstance(error, OtherProtocol) and not self._peers.num_reachable():  # Otherwise it is the odd one.
+                notice = Notice.warning(Code.VERSION_TOO_OLD, error.problem, hint=error.hint)
+            self._events.emit(notice)
             self._peers.record_failure(address.id)
             return False
         if peer is not None and peer.num_greetings != num_greetings and not peer.is_training:

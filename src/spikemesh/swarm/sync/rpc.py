@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from spikemesh.errors import InvalidData, PeerRefused
+from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, advise_upgrade
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
@@ -12,8 +12,7 @@ from spikemesh.swarm.codec import (
     GetGenesis,
     Message,
     Refusal,
-    compute_run_id,
-    decode_genesis,
+    decode_downloaded_genesis,
     decode_message,
     encode_message,
 )
@@ -56,11 +55,14 @@ async def call_peer(
 
     Raises:
         PeerUnreachable: No reply arrived within `timeout_s`.
+        OtherProtocol: The peer cannot talk to this version of spikemesh.
         PeerRefused: The peer refused the request.
         InvalidData: The reply is malformed or has another type.
     """
     data = await transport.request(peer, encode_message(message), timeout_s=timeout_s, max_reply_bytes=MAX_REPLY_BYTES)
     reply = await read_message(data, offload)
+    if isinstance(reply, Refusal) and reply.reason == "outdated":
+        raise OtherProtocol(f"peer {peer} needs a later version of the spikemesh protocol.", hint=advise_upgrade())
     if isinstance(reply, Refusal):
         text = f"peer {peer} refused: {reply.text[:MAX_QUOTED_CHARS]!r}"
         raise PeerRefused(text, reply.reason)
@@ -75,7 +77,4 @@ async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id
     The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
     """
     reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply)
-    genesis = decode_genesis(reply.data)
-    if compute_run_id(genesis) != expected_run_id:
-        raise InvalidData(f"the genesis from peer {peer} does not belong to run {expected_run_id.hex()[:8]}")
-    return genesis
+    return decode_downloaded_genesis(reply.data, expected_run_id)

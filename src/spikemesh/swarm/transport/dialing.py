@@ -21,7 +21,7 @@ from typing import Any
 
 from iroh.iroh_ffi import EndpointAddr, EndpointId
 
-from spikemesh.errors import OtherProtocol, PeerUnreachable
+from spikemesh.errors import OtherProtocol, PeerUnreachable, advise_upgrade
 from spikemesh.swarm.transport.base import PeerAddress
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 
@@ -115,10 +115,8 @@ class Dialer:
                 task.add_done_callback(lambda ended: _close_unless(ended, winner))
 
         if any(NO_COMMON_PROTOCOL in repr(error) for error in errors):
-            raise OtherProtocol(
-                f"peer {peer} uses an incompatible version of the spikemesh protocol. Install the version that the "
-                "run uses."
-            ) from errors[0]
+            problem = f"peer {peer} uses an incompatible version of the spikemesh protocol."
+            raise OtherProtocol(problem, hint=advise_upgrade()) from errors[0]
         if any(isinstance(error, TimeoutError) for error in errors):
             raise PeerUnreachable(f"peer {peer} did not accept a connection within {self.timeout_s:g} s") from errors[0]
         raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from errors[0]

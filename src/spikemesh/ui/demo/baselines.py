@@ -48,7 +48,7 @@ def train_baselines(
 ) -> Baselines:
     """Train both baselines for the run in `founder`. `worker_tokens` has each worker's merged tokens."""
     genesis = founder.read_genesis()
-    run_config = TrainConfig.from_dict(genesis.train)
+    run_config = TrainConfig.from_run(genesis.train)
 
     def train(name: str, num_workers: int, num_tokens: int) -> Baseline:
         """Train with the batch size of `num_workers` together."""

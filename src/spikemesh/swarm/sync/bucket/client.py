@@ -22,7 +22,7 @@ from blake3 import blake3
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload
-from spikemesh.swarm.codec import decode_genesis, encode_genesis
+from spikemesh.swarm.codec import decode_downloaded_genesis, encode_genesis
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import BlobRef, Genesis
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder, name_by_hash
@@ -225,7 +225,7 @@ class BucketClient:
                 f"run {run_id.hex()[:8]} was not found in {self}, because {self.locate(GENESIS)} is missing: check the "
                 "URL and ticket"
             )
-        return decode_genesis(data)
+        return decode_downloaded_genesis(data, run_id)
 
     async def initialize_run(
         self, genesis: Genesis, load_initial_weights: Callable[[], Awaitable[Blob | None]]

@@ -25,9 +25,11 @@ from spikemesh.errors import (
     PeerUnreachable,
     TicketError,
     TransportError,
+    UnsupportedFormat,
+    advise_upgrade,
     missing_packages,
 )
-from spikemesh.swarm.codec import GenesisReply, GetGenesis
+from spikemesh.swarm.codec import GenesisReply, GetGenesis, decode_downloaded_genesis
 from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
@@ -206,7 +208,7 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
         return [*findings, ok("peers", f"{num_reached} of {len(findings)} reachable")]
 
     if any(finding.message == OTHER_PROTOCOL for finding in findings):
-        hint = "Install the version of spikemesh that the run uses."
+        hint = advise_upgrade()
     elif contacts.peers:
         hint = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
     else:
@@ -220,13 +222,14 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
 async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, relays: Relays) -> Finding:
     name = f"peer {peer.id.hex()[:8]}"
     try:
-        await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
+        reply = await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
+        decode_downloaded_genesis(reply.data, run_id)
     except PeerRefused as error:
         return ok(name, "is reachable and has the run") if error.reason == "starting" else note(name, str(error))
+    except (OtherProtocol, UnsupportedFormat):
+        return note(name, OTHER_PROTOCOL)
     except InvalidData as error:
         return note(name, f"it uses an incompatible version: {error}")
-    except OtherProtocol:
-        return note(name, OTHER_PROTOCOL)
     except PeerUnreachable:
         return note(name, _explain_no_reply(peer, has_relays=bool(relays.urls)))
     route = transport.statistics().routes.get(peer.id)
