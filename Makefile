@@ -10,7 +10,7 @@ STEP := $(PYTHON) .ci/step
 NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh/kernels/cpp/*.* src/spikemesh/kernels/cpp/*/*.*)
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz soak clean
+.PHONY: install develop demo installer wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz soak clean
 
 install: $(VENV)/installed
 
@@ -51,6 +51,10 @@ else
 	mkdir -p dist
 	cp build/wheel/*.whl dist
 endif
+
+# Builds build/installer from the wheels in dist/, for you to serve at URL, and prints the volunteers' commands.
+installer: install
+	$(BIN)/python installer/build.py '$(URL)'
 
 # Builds the documentation site in build/site. Broken links and other warnings are errors.
 docs: develop

@@ -105,6 +105,8 @@ class Code(StrEnum):
     # Events of training
     DATASET_LOADED = auto()
     DEVICE_CHOSEN = auto()
+    GPU_UNUSED = auto()
+    GPU_NOT_FUSED = auto()
     DATASET_NEEDS_PERMISSION = auto()
     DATASET_HARD_TO_STREAM = auto()
     TRAINING_STARTED = auto()

@@ -267,6 +267,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     from spikemesh.lm.dataset_setup import describe_tokens
     from spikemesh.lm.train import TrainConfig, Trainer
     from spikemesh.lm.train.data_parallel import send_setup
+    from spikemesh.lm.train.device import SMALL_MODEL_PARAMETERS, find_gpu_problem
 
     config = training.config
     if config.threads:
@@ -293,6 +294,9 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         plan = _choose_plan(config, genesis, screens_guests=True)
     size = model_config.layout.describe_size()
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
+    wants_gpu = config.device == "auto" and model_config.layout.num_parameters >= SMALL_MODEL_PARAMETERS
+    if (wants_gpu or plan.device == "cuda") and (problem := find_gpu_problem(model_config, plan.precision)):
+        events.emit(problem)
     if training.ranks is not None:
         send_setup(training.ranks, model_config, train_config, plan, config.micro_batch)
     make_trainer = training.make_trainer or Trainer

@@ -167,11 +167,7 @@ def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder
         database.execute("DROP TABLE value")
         database.execute("PRAGMA user_version = 9")
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
-    assert (
-        code == 7
-        and "has format 9" in findings["folder"]["message"]
-        and "too old" in findings["folder"]["message"]
-    )
+    assert code == 7 and "has format 9" in findings["folder"]["message"] and "too old" in findings["folder"]["message"]
 
 
 @pytest.mark.long

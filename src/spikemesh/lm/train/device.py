@@ -18,9 +18,11 @@ from functools import cache
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.layers.fused.neurons import MAX_TAPS
 from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.gpu_advice import explain_plain_step, explain_unused_card
 from spikemesh.lm.train.memory import (
     USABLE_FRACTION,
     estimate_device_bytes,
@@ -29,6 +31,7 @@ from spikemesh.lm.train.memory import (
 )
 from spikemesh.lm.train.quantized_moments import import_kernels
 from spikemesh.lm.train.step import next_token_loss
+from spikemesh.notices import Notice
 from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -302,13 +305,24 @@ def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> 
     return "cpu"
 
 
+def find_gpu_problem(config: ModelConfig, precision: str = "auto") -> Notice | None:
+    """Return a warning if this machine has an NVIDIA card, but cannot train a model on it at full speed."""
+    if not _has_device("cuda"):
+        return explain_unused_card()
+    if config.conv_size > MAX_TAPS:  # No machine can fuse this model.
+        return None
+    dtype = DTYPES[select_precision(precision, "cuda", config.layout)]
+    problem = find_fused_problem(config, torch.device("cuda"), dtype)
+    return None if problem is None else explain_plain_step(problem)
+
+
 def require_device(name: str) -> None:
     """Raise `SpikemeshError` unless torch can compute on the device "cpu", "cuda" or "mps"."""
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
         hint = "Train on the CPU (--device cpu)."
-        if name == "cuda" and torch.version.cuda is None:
-            hint = "Install a build of torch that has CUDA, or train on the CPU (--device cpu)."
+        if name == "cuda" and (notice := explain_unused_card()):
+            raise SpikemeshError(notice.text, hint=notice.hint or hint)
         raise SpikemeshError(f"torch {torch.__version__} found no usable {kind} GPU.", hint=hint)
 
 

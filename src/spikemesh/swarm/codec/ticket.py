@@ -120,7 +120,7 @@ def decode_ticket(text: str) -> Ticket:
         TicketError: If the ticket is mistyped, incomplete or from an incompatible version.
     """
     compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower().removeprefix("\ufeff")
-    if re.match(r"spikemesh[4-9][a-z2-7]{64}", compact):
+    if re.match(r"spikemesh\d[a-z2-7]{64}", compact) and compact[: len(PREFIX)] > PREFIX:
         raise TicketError("the ticket is from a later version of spikemesh.", hint=advise_upgrade())
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(

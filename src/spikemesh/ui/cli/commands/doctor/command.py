@@ -92,8 +92,8 @@ def doctor(
 ) -> None:
     """Check whether this machine can join a run, or measure its speed.
 
-    This checks the installation, memory, disk, network and clock, and suggests a fix for each problem. If a problem
-    would prevent joining, the exit code is the one that `spikemesh join` would fail with.
+    This checks the installation, GPU, memory, disk, network and clock, and suggests a fix for each problem. If a
+    problem would prevent joining, the exit code is the one that `spikemesh join` would fail with.
 
     With --bench, it trains a new model on Python's standard library for a few minutes, and prints a report to paste
     into an issue. It compares a GPU's steps with the CPU's, times them without and with the fused kernels, and times
@@ -141,6 +141,7 @@ def _run_checks(
     run_folder, ticket = _resolve_target(run, folder)
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
+    yield from machine.check_gpu()
     if run_folder.has_genesis:
         yield from check_folder(run_folder)
     yield machine.check_memory(available_memory_bytes())

@@ -15,6 +15,7 @@ from spikemesh import __version__
 from spikemesh.errors import MissingPackage, SpikemeshError, StoreError, StoreFull, missing_packages
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.system.install import find_card
 from spikemesh.utils.units import format_bytes
 
 BASE_MEMORY_BYTES = 500_000_000
@@ -35,6 +36,25 @@ def check_version() -> Finding:
         return problem("version", MissingPackage(packages, f"joining a run with spikemesh {__version__}"), hint)
     torch = importlib.metadata.version("torch")
     return ok("version", f"spikemesh {__version__}, Python {platform.python_version()}, torch {torch}")
+
+
+def check_gpu() -> Iterator[Finding]:
+    """Check that an NVIDIA card can train at full speed. Without a card, this neither imports torch nor reports."""
+    card = find_card()
+    if card is None or missing_packages("train"):
+        return
+    from spikemesh.lm.presets import load_preset
+    from spikemesh.lm.train.device import find_gpu_problem
+
+    try:
+        notice = find_gpu_problem(load_preset("1b").model)
+    except (SpikemeshError, RuntimeError) as error:  # A kernel has crashed, or the card has no free memory.
+        yield note("gpu", str(error))
+        return
+    if notice is None:
+        yield ok("gpu", f"{card.name}, driver {card.driver}")
+    else:
+        yield note("gpu", notice.text, notice.hint)
 
 
 def check_memory(available_bytes: int) -> Finding:

@@ -1,0 +1,121 @@
+"""Try the two commands as a new user would, and check that they lead to a merged update.
+
+    python -m tests.installer.new_user WHEEL FOLDER
+
+This is for Linux on x86-64, and `.ci/smoke` runs it. The user has neither Python nor a compiler, and a home folder with
+a space and non-ASCII letters. All of the user's downloads come from loopback. The organizer uses the spikemesh that
+runs this script, and pip must find torch for the CPU. `tests/windows` does the same under Wine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from uv import find_uv_bin
+
+from installer.build import choose_wheels
+from spikemesh.run.folder import RunFolder
+from spikemesh.utils.system.install import format_install_commands
+from tests.hang import HANG_S, wait_until
+from tests.installer.host import ROOT, Host, serve
+
+PROGRAMS = "sh", "curl", "uname", "mkdir", "tar", "gzip"
+JOIN_OPTIONS = "--bind 127.0.0.1:0"
+"""The only option that a real user would not pass."""
+
+
+def publish(host: Host, wheel: Path) -> str:
+    """Build the organizer's folder for one wheel, and return its URL."""
+    url = f"{host.url}/organizer"
+    with tempfile.TemporaryDirectory() as wheels:
+        shutil.copy(wheel, wheels)
+        options = ["--wheels", wheels, "--output", host.folder / "organizer"]
+        subprocess.run([sys.executable, ROOT / "installer/build.py", url, *options], check=True)
+    return url
+
+
+def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pip_platforms: list[str]) -> None:
+    """Put the pinned dependencies of `wheel` on the host. uv lists them, because pip cannot for another system."""
+    with tempfile.TemporaryDirectory() as folder:
+        constraints = ["--constraint", ROOT / "constraints.txt"]
+        download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", folder, *constraints]
+        download += ["--python-version", python, *(f"--platform={platform}" for platform in pip_platforms)]
+        subprocess.run([*download, "torch"], check=True)
+        resolve = [find_uv_bin(), "pip", "compile", "-", "--quiet", "--no-header", "--no-annotate", *constraints]
+        resolve += ["--python-version", python, "--python-platform", uv_platform, "--find-links", folder]
+        lines = subprocess.check_output(resolve, input=f"{wheel.absolute()}[all]", text=True).splitlines()
+        pins = [line for line in lines if "==" in line and not line.startswith("torch==")]
+        assert not any(pin.startswith("nvidia") for pin in pins), "pip has found torch for CUDA instead of the CPU"
+        subprocess.run([*download, *pins], check=True)
+        for path in Path(folder).iterdir():
+            host.add_package(path)
+
+
+@contextmanager
+def run_organizer(path: Path) -> Iterator[RunFolder]:
+    """Create a run, and keep its founder running. It does not train, so every update is the new user's."""
+    spikemesh = [sys.executable, "-m", "spikemesh"]
+    variables = os.environ | {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_ADMIN_KEYS": f"{path}-keys"}
+    subprocess.run([*spikemesh, "init", path, "--preset", "tiny"], env=variables, check=True)
+    command = [*spikemesh, "join", path, "--no-train", "--exit-on-eof", "--quiet", *JOIN_OPTIONS.split()]
+    folder = RunFolder(path)
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE):
+        wait_until(folder.ticket_path.exists, lambda: "the organizer's ticket")
+        yield folder
+
+
+def wait_for_update(organizer: RunFolder, terminal: subprocess.Popen[bytes]) -> None:
+    def has_update() -> bool:
+        assert terminal.poll() is None, f"the user's commands have ended with code {terminal.returncode}"
+        statistics = organizer.read_statistics()
+        return statistics is not None and statistics.num_updates > 0
+
+    wait_until(has_update, lambda: "the new user's update")
+
+
+def main(wheel: Path, work: Path) -> None:
+    home = work / "Zoë Ω"
+    programs = work / "bin"
+    home.mkdir(parents=True)
+    programs.mkdir()
+    for name in PROGRAMS:
+        (programs / name).symlink_to(shutil.which(name))
+
+    with serve(work / "host") as host, run_organizer(work / "run") as organizer:
+        url = publish(host, wheel)
+        (python,) = (chosen.python for chosen in choose_wheels(host.folder / "organizer").values())
+        platforms = ["manylinux2014_x86_64", *(f"manylinux_2_{minor}_x86_64" for minor in range(17, 35))]
+        copy_dependencies(host, wheel, python, "x86_64-manylinux_2_40", platforms)
+        create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix", work / "python"]
+        subprocess.run([*create, f"python={python}"], check=True)
+        (package,) = (work / "python/conda-meta").glob("python-3*.json")
+        host.add_python(work / "python", json.loads(package.read_text())["version"], "linux")
+
+        ticket = organizer.ticket_path.read_text().strip()
+        typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"
+        variables = {"HOME": str(home), "PATH": str(programs), "SHELL": "/bin/bash", "LANG": "C.UTF-8"}
+        variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", **host.variables}
+        terminal = subprocess.Popen(
+            ["/bin/bash", "-c", typed], cwd=home, env=variables, stdin=subprocess.DEVNULL, start_new_session=True
+        )
+        try:
+            wait_for_update(organizer, terminal)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(terminal.pid, signal.SIGTERM)
+            terminal.wait(HANG_S)
+    assert not [path for path in host.requests if path.startswith("/pypi/spikemesh")]
+    print("The two commands have led to a merged update.")  # noqa: T201
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), Path(sys.argv[2]).absolute())

@@ -1,0 +1,94 @@
+"""The organizer's folder, its first script, and the choice of torch."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from installer.build import choose_wheels, write_scripts
+from spikemesh.utils.system import install
+from tests.installer.host import PINS
+
+URL = "https://example.org/run"
+
+
+def touch_wheels(folder: Path, *names: str) -> Path:
+    for name in names:
+        (folder / f"spikemesh-{name}.whl").touch()
+    return folder
+
+
+def run_script(text: str, home: Path) -> subprocess.CompletedProcess[str]:
+    """Pipe a script into a shell that has no programs but a `uname` for Linux, and a `mkdir` that says so and fails."""
+    functions = 'uname() { [ "$1" = -s ] && echo Linux || echo x86_64; }; mkdir() { echo started; false; }\n'
+    variables = {"HOME": str(home), "PATH": str(home)}
+    return subprocess.run("/bin/sh", input=functions + text, env=variables, capture_output=True, text=True)
+
+
+def test_each_system_gets_its_wheel_for_the_newest_python(tmp_path: Path) -> None:
+    names = "2.0-cp39-cp39-manylinux_2_34_x86_64", "2.0-cp312-abi3-manylinux_2_34_x86_64", "2.0-cp311-cp311-win_amd64"
+    wheels = choose_wheels(touch_wheels(tmp_path, *names))
+    assert {system.name: wheel.python for system, wheel in wheels.items()} == {
+        "Linux-x86_64": "3.12",
+        "Windows-AMD64": "3.11",
+    }
+
+
+def test_missing_and_mixed_wheels_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="make wheel"):
+        choose_wheels(tmp_path)
+    with pytest.raises(ValueError, match="Delete the old"):
+        choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-win_amd64", "2.1-cp312-abi3-macosx_14_0_arm64"))
+
+
+@pytest.mark.parametrize("url", ["", "example.org", "http://example.org", f"{URL}/a b", f"{URL}?a&b", f"{URL}/%41"])
+def test_unsafe_url_is_refused(url: str) -> None:
+    with pytest.raises(ValueError, match="https"):
+        install.format_install_commands(url)
+
+
+def test_script_says_that_a_system_has_no_wheel(tmp_path: Path) -> None:
+    write_scripts(URL, choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-win_amd64")), tmp_path)
+    result = run_script((tmp_path / "install.sh").read_text(), tmp_path)
+    assert result.returncode == 1 and "no wheel for your system (Linux-x86_64), only for: Windows" in result.stderr
+
+
+def test_incomplete_script_does_nothing(tmp_path: Path) -> None:
+    write_scripts(URL, choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-linux_x86_64")), tmp_path)
+    text = (tmp_path / "install.sh").read_text().rstrip()
+    assert "started" in run_script(text, tmp_path).stdout
+    for length in (*range(0, len(text), 100), *range(len(text) - 15, len(text))):
+        assert run_script(text[:length], tmp_path).stdout == ""
+
+
+@pytest.mark.parametrize(
+    ("output", "build"),
+    [
+        ("NVIDIA GeForce RTX 5090, 591.44, 12.0", "cu130"),
+        ("NVIDIA GeForce RTX 5090, 576.80, 12.0", None),
+        ("NVIDIA GeForce GTX 1660, 580.95.05, 7.5", "cu130"),
+        ("NVIDIA GeForce RTX 3060, 550.144.03, 8.6", "cu126"),
+        ("NVIDIA GeForce GTX 1080 Ti, 580.95.05, 6.1", "cu126"),
+        ("NVIDIA GeForce GT 1030, 580.95.05, 6.1\nNVIDIA GeForce RTX 4090, 580.95.05, 8.9", "cu130"),
+        ("NVIDIA GeForce RTX 2060, 516.94, 7.5", None),
+        ("Tesla K80, 470.256.02, 3.7", None),
+        ("GeForce GTX 1070, 456.71", None),
+    ],
+)
+def test_build_suits_the_card_and_its_driver(output: str, build: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
+        is_refused = "compute_cap" in command[1] and output.count(",") == 1
+        return subprocess.CompletedProcess(command, 0, 'Field "compute_cap" is not valid.' if is_refused else output)
+
+    monkeypatch.setattr(subprocess, "run", run)
+    card = install.find_card()
+    assert card is not None and install.choose_cuda_build(card) == build
+    assert install.is_card_too_old(card) == ("K80" in output)
+
+
+def test_versions_go_together() -> None:
+    """If this fails after an upgrade of torch, also check `CUDA_BUILDS`."""
+    assert PINS["torch"] == install.TORCH_VERSION
+    assert PINS["triton-windows"].startswith(f"{PINS['triton']}.post")

@@ -1,0 +1,92 @@
+"""A machine whose NVIDIA card is unused or slow is told the cost, and the command that fixes it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.lm.train import device, gpu_advice
+from spikemesh.ui.cli.commands.doctor import machine
+from spikemesh.utils.system.install import Card
+
+RTX_3060 = Card("RTX 3060", driver=581, capability=8.6)
+
+
+def pretend(monkeypatch: pytest.MonkeyPatch, card: Card, *, is_usable: bool = False) -> None:
+    for name in ("CUDA_VISIBLE_DEVICES", "SPIKEMESH_TRITON", "CC"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(gpu_advice, "find_card", lambda: card)
+    monkeypatch.setattr(machine, "find_card", lambda: card)
+    monkeypatch.setattr(device, "_has_device", lambda _: is_usable)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: divmod(round(10 * card.capability), 10))
+
+
+@pytest.mark.parametrize(
+    ("card", "torch_version", "cause", "fix"),
+    [
+        (RTX_3060, "2.13.0+cpu", "not built for it", "pip install torch==2.13.0+cu130 --find-links https://"),
+        (Card("GTX 1080", 581, 6.1), "2.13.0+cu130", "not built for it", "torch==2.13.0+cu126"),
+        (RTX_3060._replace(driver=516), "2.13.0+cu130", "driver (516) is too old", "Update it"),
+        (RTX_3060, "2.13.0+cu130", "does not respond", "Restart"),
+        (Card("GTX 780", 474, 3.5), "2.13.0+cpu", "no longer supports", ""),
+    ],
+)
+def test_unused_card(card: Card, torch_version: str, cause: str, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend(monkeypatch, card)
+    monkeypatch.setattr(torch, "__version__", torch_version)
+    (finding,) = machine.check_gpu()
+    assert cause in finding.message and "estimated 170 times slower" in finding.message
+    assert fix in finding.hint and bool(fix) == bool(finding.hint)
+    with pytest.raises(SpikemeshError, match=card.name):
+        device.require_device("cuda")
+
+
+def test_volunteer_is_told_to_run_the_installer_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_advice, "read_install_command", lambda: "INSTALL")
+    monkeypatch.setattr(torch, "__version__", "2.13.0+cpu")
+    for card in (RTX_3060, RTX_3060._replace(driver=516)):
+        pretend(monkeypatch, card)
+        assert gpu_advice.explain_unused_card().hint.endswith("run: INSTALL")
+
+
+@pytest.mark.parametrize(
+    ("capability", "has_triton", "programs", "slowdown", "fix"),
+    [
+        (8.6, False, {"gcc"}, 8, 'pip install ".[triton]"'),
+        (8.6, True, {"dnf"}, 8, "sudo dnf install gcc"),
+        (8.6, True, set(), 5, "doctor --bench"),
+        (6.1, True, {"apt"}, 8, ""),
+    ],
+)
+def test_plain_step(
+    capability: float, has_triton: bool, programs: set[str], slowdown: int, fix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend(monkeypatch, RTX_3060._replace(capability=capability), is_usable=True)
+    monkeypatch.setattr(device, "find_fused_problem", lambda *_: "some problem")
+    monkeypatch.setattr(gpu_advice, "find_spec", lambda _: has_triton or None)
+    monkeypatch.setattr(gpu_advice.shutil, "which", lambda name: name in programs)
+    (finding,) = machine.check_gpu()
+    assert f"estimated {slowdown} times slower" in finding.message
+    assert fix in finding.hint and bool(fix) == bool(finding.hint)
+
+
+def test_working_card_needs_no_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend(monkeypatch, RTX_3060, is_usable=True)
+    monkeypatch.setattr(device, "find_fused_problem", lambda *_: None)
+    assert [finding.state for finding in machine.check_gpu()] == ["ok"]
+
+
+def test_slowdowns_match_the_committed_results() -> None:
+    values = {}
+    for name in ("gpu_step.step", "billion.speed"):
+        path = Path(__file__).parents[3] / f"benchmarks/results/{name}.json"
+        values |= {result["name"]: result["value"] for result in json.loads(path.read_bytes())["results"]}
+    fused_speed = values["1b.fused.speed"]
+    cpu_speed = 4 * 256 / (values["step.fp32"] / 1000)
+    assert round(fused_speed / cpu_speed, -1) == gpu_advice.CPU_SLOWDOWN
+    assert round(fused_speed / values["1b.plain.speed"]) == gpu_advice.PLAIN_SLOWDOWN
+    assert round(fused_speed / values["1b.without_triton.speed"]) == gpu_advice.NO_TRITON_SLOWDOWN
