@@ -121,7 +121,8 @@ def decode_ticket(text: str) -> Ticket:
     """
     compact = "".join(text[: 2 * MAX_TICKET_CHARS].split()).lower().removeprefix("\ufeff")
     if re.match(r"spikemesh\d[a-z2-7]{64}", compact) and compact[: len(PREFIX)] > PREFIX:
-        raise TicketError("the ticket is from a later version of spikemesh.", hint=advise_upgrade())
+        hint = f"Copy the whole ticket again, in case it is mistyped. {advise_upgrade()}"
+        raise TicketError("the ticket has the prefix of a later version of spikemesh.", hint=hint)
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",

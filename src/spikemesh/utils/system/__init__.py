@@ -4,6 +4,7 @@ Modules:
     activity: How much other programs use the CPU and the GPU.
     files: Opening, flushing, locking, renaming and deleting files, also while they are in use.
     folders: Where the system keeps settings and temporary files.
+    install: The volunteers' installer, and the build of torch that an NVIDIA card needs.
     memory: How much memory there is, and settings of the allocator.
     power: The battery, and keeping the machine awake.
     process: Cores, priority, clocks and signals.
