@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -26,6 +26,7 @@ POSIX_FEATURES = {
     "LD_PRELOAD",
     "a POSIX shell",
     "device files",
+    "direct I/O",
     "file names of arbitrary bytes",
     "fork",
     "glibc",
@@ -60,6 +61,16 @@ def skip_unsupported(reason: str) -> NoReturn:
     if os.environ.get(REQUIRE_VARIABLE):
         pytest.fail(f"{REQUIRE_VARIABLE} is set, and this machine {reason}")
     pytest.skip(f"this machine {reason}")
+
+
+def count_open_files() -> int:
+    """Count this process's file descriptors, among the first few hundred. psutil cannot do that on Windows."""
+    count = 0
+    for fd in range(512):
+        with suppress(OSError):
+            os.fstat(fd)
+            count += 1
+    return count
 
 
 @contextmanager

@@ -108,5 +108,5 @@ def to_torch_tensors(tensors: Tensors) -> dict[str, object]:
 
 
 def list_leftovers(folder: Path) -> Sequence[str]:
-    """List the `.unfinished` temporary files under `folder`."""
-    return sorted(path.name for path in folder.rglob("*.unfinished"))
+    """List the `.unfinished` temporary files and folders under `folder`, without the locks inside the latter."""
+    return sorted(path.name for path in folder.rglob("?*.unfinished"))

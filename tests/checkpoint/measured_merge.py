@@ -8,15 +8,16 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from pathlib import Path
+
+import psutil
 
 from spikemesh.checkpoint import merge
 
 
 def private_bytes() -> int:
     """Return this process's anonymous resident memory, which excludes memory-mapped files."""
-    lines = Path("/proc/self/status").read_text().splitlines()
-    return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
+    memory = psutil.Process().memory_info()
+    return int(memory.private if sys.platform == "win32" else memory.rss - memory.shared)
 
 
 class Meter(threading.Thread):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,11 +14,12 @@ import numpy as np
 import pytest
 
 from spikemesh.checkpoint import inspect, merge
-from spikemesh.checkpoint.io import writer
+from spikemesh.checkpoint.io import safetensors_file, writer
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
+from spikemesh.utils.files import atomic
 from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, values, write_safetensors
-from tests.machine import small_disk
+from tests.machine import IS_WINDOWS, count_open_files, needs_posix, small_disk
 
 NAN = float("nan")
 INF = float("inf")
@@ -194,8 +194,13 @@ def test_headers_are_validated_before_any_data_is_read(folder: Path, monkeypatch
     copy = folder / "copy.safetensors"
     shutil.copy(a, copy)
     read: list[int] = []
-    real = os.preadv
-    monkeypatch.setattr(os, "preadv", lambda fd, out, at: read.append(sum(map(len, out))) or real(fd, out, at))  # type: ignore[func-returns-value]
+    real = safetensors_file.read_into
+
+    def read_into(fd: int, offset: int, out: memoryview) -> int:
+        read.append(len(out))
+        return real(fd, offset, out)
+
+    monkeypatch.setattr(safetensors_file, "read_into", read_into)
     with pytest.raises(CheckpointError, match="incompatible tensors"):
         merge([a, copy, b], out=folder / "out.safetensors")
     with pytest.raises(CheckpointError, match="is a single file"):
@@ -213,13 +218,27 @@ def test_existing_output_is_kept_without_force(folder: Path) -> None:
     (folder / "old").mkdir()
     (folder / "old" / "model.safetensors").write_bytes(b"old")
     (folder / "old.safetensors").write_bytes(b"old")
-    (folder / "link.safetensors").symlink_to(folder / "nowhere")
-    for name in ("old", "old.safetensors", "link.safetensors"):
+    for name in ("old", "old.safetensors"):
         with pytest.raises(CheckpointError, match=f"{name} already exists.*--force"):
             merge([a], out=folder / name)
     assert (folder / "old" / "model.safetensors").read_bytes() == b"old"
     assert (folder / "old.safetensors").read_bytes() == b"old"
-    assert (folder / "link.safetensors").is_symlink()
+
+
+@needs_posix("symbolic links")
+def test_links_count_as_outputs_and_inputs(folder: Path) -> None:
+    (a,) = write(folder, a={"w": f32(1)})
+    (broken := folder / "broken.safetensors").symlink_to(folder / "nowhere")
+    with pytest.raises(CheckpointError, match=r"already exists.*--force"):
+        merge([a], out=broken)
+    (link := folder / "link.safetensors").symlink_to(a)
+    for out in (a, link):
+        with pytest.raises(CheckpointError, match="would destroy the input"):
+            merge([link], out=out, force=True)
+    assert broken.is_symlink() and link.is_symlink()
+
+
+TOO_LONG = "Invalid path" if IS_WINDOWS else "File name too long"
 
 
 @pytest.mark.parametrize(
@@ -228,8 +247,8 @@ def test_existing_output_is_kept_without_force(folder: Path) -> None:
         ("gone/out.safetensors", "The folder .*gone does not exist. Create it"),
         ("a.safetensors/out", "The folder .*a.safetensors does not exist"),
         ("..", "not a valid output name"),
-        ("x" * 300, "File name too long"),
-        ("x" * 250, "File name too long"),
+        ("x" * 300, TOO_LONG),
+        ("x" * 250, TOO_LONG),
     ],
 )
 def test_invalid_output_paths_are_rejected(folder: Path, out: str, message: str) -> None:
@@ -258,8 +277,11 @@ def test_force_never_deletes_an_unrelated_folder(folder: Path, make: str, out: s
     assert sorted((folder / out).rglob("*")) == before
 
 
+LINKS = [pytest.param(f"link to a {kind}", marks=needs_posix("symbolic links")) for kind in ("folder", "file")]
+
+
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
-@pytest.mark.parametrize("old", ["file", "folder", "empty folder", "link to a folder", "link to a file"])
+@pytest.mark.parametrize("old", ["file", "folder", "empty folder", *LINKS])
 def test_force_replaces(folder: Path, out: str, old: str) -> None:
     (a,) = write(folder, a={"w": f32(7)})
     elsewhere = folder / "elsewhere"
@@ -291,11 +313,34 @@ def test_force_never_overwrites_an_original(folder: Path, out: str) -> None:
     (folder / "a").mkdir()
     a = write_safetensors(folder / "a" / "model.safetensors", {"w": f32(1)})
     b, base, mask = write(folder, b={"w": f32(3)}, base={"w": f32(2)}, mask={"w": f32(1)})
-    (link := folder / "link.safetensors").symlink_to(b)
     before = [path.read_bytes() for path in (a, b, base, mask)]
     with pytest.raises(CheckpointError, match="would destroy the input"):
-        merge([a.parent, link], base=base, mask_from=mask, out=folder / out, force=True)
+        merge([a.parent, b], base=base, mask_from=mask, out=folder / out, force=True)
     assert [path.read_bytes() for path in (a, b, base, mask)] == before
+
+
+def test_force_never_overwrites_an_original_under_another_name(folder: Path) -> None:
+    (a,) = write(folder, a={"w": f32(1)})
+    alias = folder / "A.safetensors"
+    if not alias.exists():  # A hard link imitates a file system that ignores case.
+        alias.hardlink_to(a)
+    with pytest.raises(CheckpointError, match="would destroy the input"):
+        merge([a], out=alias, force=True)
+
+
+def test_replaced_input_is_closed_first(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Windows cannot rename a folder in which a file is open, although Wine can."""
+    a, b, c = write(folder, a={"w": f32(1)}, b={"w": f32(3)}, c={"w": f32(5)})
+    merge([a, b], out=(out := folder / "out"))
+    before = count_open_files()
+
+    def replace_path(temp: Path, path: Path) -> None:
+        assert count_open_files() <= before
+        atomic.replace_path(temp, path)
+
+    monkeypatch.setattr(writer, "replace_path", replace_path)
+    merge([out, c], sources=[a, b], out=out, force=True)
+    assert values(read_safetensors(out / "model.safetensors")["w"]) == [3]
 
 
 def test_merged_input_can_be_extended_in_place_but_its_sources_are_kept(folder: Path) -> None:
@@ -339,8 +384,11 @@ def test_full_disk_keeps_the_old_output(disk: Path, folder: Path, monkeypatch: p
     assert not list_leftovers(disk)
 
 
+@needs_posix("resource limits")
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
 def test_file_size_limit_raises_store_full(folder: Path, out: str) -> None:
+    import resource
+
     (a,) = write(folder, a={"w": two_tiles()})
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (TWO_TILES_BYTES // 2, hard))
@@ -352,8 +400,8 @@ def test_file_size_limit_raises_store_full(folder: Path, out: str) -> None:
     assert not (folder / out).exists() and not list_leftovers(folder)
 
 
-CALLS = ["os.open", "os.ftruncate", "os.pwrite", "os.fsync", "os.write", "Path.mkdir", "Path.open"]
-CALLS += ["Path.write_bytes", "Path.rename", "Path.replace", "writer.swap_paths"]
+CALLS = ["writer.open_file", "writer.preallocate", "writer.write_at", "writer.sync_file", "writer.sync_path"]
+CALLS += ["Path.mkdir", "Path.open", "Path.write_bytes", "Path.replace", "atomic.swap_paths"]
 
 
 class FaultInjector:
@@ -366,15 +414,12 @@ class FaultInjector:
         self.failed = ""
         for call in CALLS:
             module, name = call.split(".")
-            owner = {"Path": Path, "os": os, "writer": writer}[module]
+            owner = {"Path": Path, "atomic": atomic, "writer": writer}[module]
             patch.setattr(owner, name, self.wrap(call, getattr(owner, name)))
 
     def wrap(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def run(*args: Any, **kwargs: Any) -> Any:
-            is_reading = (call == "os.open" and not args[1] & (os.O_CREAT | os.O_WRONLY)) or (
-                call == "Path.open" and not {"x", "w"} & set("".join(args[1:2]))
-            )
-            if is_reading:
+            if call == "Path.open" and not {"x", "w"} & set("".join(args[1:2])):
                 return real(*args, **kwargs)
             self.count += 1
             if self.count == self.number:
@@ -394,7 +439,7 @@ def test_any_io_error_leaves_the_old_or_the_new_output(
     """This also holds on file systems that cannot swap two paths atomically."""
     monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
     if not exchanges:
-        monkeypatch.setattr(writer, "swap_paths", lambda one, other: False)
+        monkeypatch.setattr(atomic, "swap_paths", lambda one, other: False)
     for name, value in (("a", 1), ("b", 3)):
         (folder / name).mkdir()
         write_safetensors(folder / name / "model.safetensors", {"w": f32(value), "v": f32(2)})
@@ -413,8 +458,6 @@ def test_any_io_error_leaves_the_old_or_the_new_output(
                 caught = error
         if not faults.failed:
             break
-        if faults.failed.startswith("os.open") and caught is None:  # The writer fell back to buffered I/O.
-            continue
         num_failed += 1
         assert caught is not None and isinstance(caught, StoreFull) == (code == errno.ENOSPC)
         assert str(folder) in str(caught)
@@ -422,6 +465,24 @@ def test_any_io_error_leaves_the_old_or_the_new_output(
         assert report.unchanged and report.checksum in (old, new), faults.failed
         assert not list_leftovers(folder), faults.failed
     assert num_failed >= (12 if out == "out" else 6)
+
+
+def test_error_names_an_old_output_that_cannot_be_moved_back(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b = write(folder, a={"w": f32(1)}, b={"w": f32(3)})
+    merge([a], out=(out := folder / "out"))
+
+    def rename(source: Path, target: Path) -> None:
+        if target == out:
+            raise OSError(errno.EIO, "Input/output error")
+        source.rename(target)
+
+    monkeypatch.setattr(atomic, "swap_paths", lambda *_: False)
+    monkeypatch.setattr(atomic, "rename", rename)
+    with pytest.raises(StoreError, match="its old version is now at") as caught:
+        merge([b], out=out, force=True)
+    (old,) = list_leftovers(folder)
+    assert str(folder / old) in str(caught.value)
+    assert values(read_safetensors(folder / old / "model.safetensors")["w"]) == [1]
 
 
 def test_large_output_bypasses_the_page_cache_and_is_flushed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -435,6 +496,7 @@ def test_large_output_bypasses_the_page_cache_and_is_flushed(folder: Path, monke
     assert len(synced) >= 2, "the file, then its folder"
 
 
+@needs_posix("direct I/O")
 def test_falls_back_without_direct_io(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file system can reject direct I/O either at `open` or at the first write."""
     (a,) = write(folder, a={"w": two_tiles(_5=1.5)})
@@ -470,13 +532,14 @@ def test_short_reads_and_writes_are_resumed(folder: Path, monkeypatch: pytest.Mo
     tensors = {"w": Raw("F32", (5000,), np.arange(5000, dtype="<f4").tobytes()), "v": f32(1, 2)}
     (a,) = write(folder, a=tensors)
     whole = merge([a], out=folder / "1.safetensors").out.read_bytes()
-    pwrite = os.pwrite
-    preadv = os.preadv
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:1001], at))
-    monkeypatch.setattr(os, "preadv", lambda fd, outs, at: preadv(fd, [outs[0][:999]], at))
+    name = "write" if IS_WINDOWS else "pwrite"
+    os_write = getattr(os, name)
+    read_into = safetensors_file.read_into
+    monkeypatch.setattr(os, name, lambda fd, data, *offset: os_write(fd, data[:1001], *offset))
+    monkeypatch.setattr(safetensors_file, "read_into", lambda fd, offset, out: read_into(fd, offset, out[:999]))
     assert merge([a], out=folder / "2.safetensors").out.read_bytes() == whole
     monkeypatch.setattr(writer, "PAGE_CACHE_FRACTION", 0.0)
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:4096], at))
+    monkeypatch.setattr(os, name, lambda fd, data, *offset: os_write(fd, data[:4096], *offset))
     assert merge([a], out=folder / "3.safetensors").out.read_bytes() == whole
 
 
@@ -490,8 +553,8 @@ def test_output_is_flushed_before_it_replaces_another(folder: Path, monkeypatch:
     for name in ("rename", "replace"):
         real = getattr(Path, name)
         monkeypatch.setattr(Path, name, lambda p, q, real=real: (calls.append("rename"), real(p, q)))
-    swap_paths = writer.swap_paths
-    monkeypatch.setattr(writer, "swap_paths", lambda p, q: (calls.append("rename"), swap_paths(p, q))[1])
+    swap_paths = atomic.swap_paths
+    monkeypatch.setattr(atomic, "swap_paths", lambda p, q: (calls.append("rename"), swap_paths(p, q))[1])
     merge([a], out=folder / out)
     assert "sync" not in calls
     calls.clear()
@@ -544,14 +607,14 @@ def test_input_truncated_during_merge_is_detected(folder: Path) -> None:
 
 def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = write(folder, a={"w": two_tiles()}, b={"w": two_tiles(_1=2)})
-    real = os.preadv
+    real = safetensors_file.read_into
 
-    def preadv(fd: int, out: Any, offset: int) -> int:
+    def read_into(fd: int, offset: int, out: memoryview) -> int:
         if offset > CHUNK_BYTES:
             raise OSError(errno.EIO, "Input/output error")
-        return real(fd, out, offset)
+        return real(fd, offset, out)
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    monkeypatch.setattr(safetensors_file, "read_into", read_into)
     with pytest.raises(StoreError, match=r"I/O error while reading .*[ab]\.safetensors .*Check the path and the disk"):
         merge([a, b], out=folder / "out.safetensors")
     assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)

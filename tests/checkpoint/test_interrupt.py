@@ -14,9 +14,11 @@ import pytest
 from spikemesh.checkpoint import merge
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.utils.files.lock import mark_in_use
+from spikemesh.utils.system.process import HANGUP_SIGNAL
 from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
-from tests.checkpoint.slow_merge import TILE_MESSAGE
+from tests.checkpoint.slow_merge import SIGNAL_VARIABLE, TILE_MESSAGE
 from tests.hang import HANG_S, wait_until
+from tests.machine import IS_WINDOWS
 
 pytestmark = pytest.mark.long
 
@@ -35,26 +37,22 @@ def inputs(folder: Path) -> list[Path]:
     return paths
 
 
-def reset_signal_handlers() -> None:
-    """Restore the default signal handlers. Background jobs ignore SIGINT, and `nohup` ignores SIGHUP."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-
-
-def start_merge(inputs: list[Path], out: Path, *options: str) -> subprocess.Popen[str]:
-    """Start a slow merge in a subprocess and wait until it has begun to write."""
+def start_merge(inputs: list[Path], out: Path, env: dict[str, str] | None = None) -> subprocess.Popen[str]:
+    """Start a slow merge in a subprocess."""
     command = [sys.executable, "-m", "tests.checkpoint.slow_merge", str(SECONDS), "merge", *map(str, inputs)]
-    process = subprocess.Popen(
-        [*command, "-o", str(out), *options],
+    return subprocess.Popen(
+        [*command, "-o", str(out), "--force"],
+        env=env,
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        preexec_fn=reset_signal_handlers,
     )
-    wait_until(lambda: bool(list_leftovers(out.parent)) or process.poll() is not None, lambda: read_output(out.parent))
+
+
+def wait_for_writing(process: subprocess.Popen[str], folder: Path) -> None:
+    wait_until(lambda: bool(list_leftovers(folder)) or process.poll() is not None, lambda: read_output(folder))
     assert process.poll() is None, process.communicate()
-    return process
 
 
 STOPS = [
@@ -62,7 +60,7 @@ STOPS = [
     (signal.SIGINT, "out.safetensors", "existing"),
     (signal.SIGINT, "out", "existing"),
     (signal.SIGTERM, "out.safetensors", "existing"),
-    (signal.SIGHUP, "out", "new"),
+    (HANGUP_SIGNAL, "out", "new"),
 ]
 
 
@@ -74,8 +72,12 @@ def test_signal_stops_merge_cleanly(
     if existing == "existing":
         merge(inputs[:1], out=target)
     before = read_output(target)
-    process = start_merge(inputs, target, "--force")
-    process.send_signal(number)
+    if IS_WINDOWS:  # Only a console can send signals there, so the process raises its own.
+        process = start_merge(inputs, target, env={**os.environ, SIGNAL_VARIABLE: str(number.value)})
+    else:
+        process = start_merge(inputs, target)
+        wait_for_writing(process, folder)
+        process.send_signal(number)
     stdout, stderr = process.communicate(timeout=HANG_S)
     assert stderr.count(TILE_MESSAGE) < NUM_TILES  # The merge stopped early.
     assert process.returncode == 130
@@ -95,16 +97,18 @@ def test_leftovers_of_killed_merge_are_cleaned_up_later(inputs: list[Path], fold
     target = folder / out
     merge(inputs[:1], out=target)
     before = read_output(target)
-    process = start_merge(inputs, target, "--force")
+    process = start_merge(inputs, target)
+    wait_for_writing(process, folder)
     process.kill()
     process.communicate(timeout=HANG_S)
     assert read_output(target) == before
     assert len(list_leftovers(folder)) == 1
     merge(inputs, out=target, force=True)
     (leftover,) = list_leftovers(folder)  # A recent file could belong to a running merge, so it is kept.
-    os.utime(folder / leftover, (0, 0))
     with mark_in_use(folder / leftover):
+        os.utime(folder / leftover, (0, 0))
         merge(inputs, out=target, force=True)
         assert list_leftovers(folder) == [leftover]
+    os.utime(folder / leftover, (0, 0))
     merge(inputs, out=target, force=True)
     assert not list_leftovers(folder)

@@ -200,6 +200,7 @@ def _merge_to_disk(
         engine.run("merging", context.num_threads)
         config, changes = _update_config(model_config.read_config(aux_files), prepared, engine)
         metadata = prepared.build_metadata(prepared.build_recipe(engine.content_hashes), engine.checksum.hexdigest())
+        context.close()  # The old output may be an input, and Windows cannot rename a folder in which a file is open.
         writer.finish(metadata, {model_config.NAME: config} if changes else {})
     finally:
         writer.discard()

@@ -19,7 +19,7 @@ class Command:
         self.marker = marker
 
     def __reduce__(self) -> tuple[Callable[[str], int], tuple[str]]:
-        return os.system, (f"touch {self.marker}",)
+        return os.system, (f"echo > {self.marker}",)
 
 
 class Code:

@@ -18,6 +18,7 @@ from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import shorten_cache_paths
 from tests.checkpoint.files import f32, list_leftovers, read_safetensors, values, write_safetensors
+from tests.machine import IS_WINDOWS, needs_posix
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "merges.txt", "chat_template.jinja")
 EXTRA_FILES = (
@@ -45,7 +46,7 @@ def make_aux_files(owner: str, *names: str) -> dict[str, str]:
 
 def read_folder(folder: Path) -> dict[str, bytes]:
     files = (path for path in folder.rglob("*") if path.is_file())
-    return {str(path.relative_to(folder)): path.read_bytes() for path in files}
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
 
 
 # ---- choosing the source ---------------------------------------------------------------------------------------------
@@ -146,10 +147,12 @@ def test_skipped_files_are_reported(folder: Path) -> None:
     names = ["config.json", *skipped, *nested, "wandb/run.json", ".git/config"]
     a = write_model(folder / "A", dict.fromkeys(names, "{}"))
     (a / "empty").mkdir()
-    os.mkfifo(a / "pipe.json")
+    if not IS_WINDOWS:
+        os.mkfifo(a / "pipe.json")
+        skipped.append("pipe.json")
     report = merge([a], out=folder / "M")
     assert set(read_folder(report.out)) == {"model.safetensors", "config.json"}
-    assert set(report.aux_files.skipped) == {*skipped, "wandb/", ".git/", "pipe.json"}
+    assert set(report.aux_files.skipped) == {*skipped, "wandb/", ".git/"}
     assert report.aux_files.submodels == ("checkpoint-5/", "onnx/")
 
 
@@ -169,6 +172,7 @@ def test_folder_without_config_is_not_copied(folder: Path) -> None:
 # ---- malicious folders -----------------------------------------------------------------------------------------------
 
 
+@needs_posix("symbolic links")
 def test_symlinks_are_followed_only_inside_the_folder(folder: Path) -> None:
     (folder / "private").mkdir()
     (folder / "private" / "key.txt").write_text("secret")
@@ -198,6 +202,7 @@ def test_symlinks_are_followed_only_inside_the_folder(folder: Path) -> None:
     assert set(report.aux_files.skipped) == {".git/", *links}
 
 
+@needs_posix("symbolic links")
 def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
     """Symlinks into the model's `blobs` folder are followed, unless that folder is itself a symlink."""
     repository = folder / "models--of--somebody"
@@ -224,6 +229,15 @@ def test_hub_cache_symlinks_are_followed(folder: Path) -> None:
     assert scan_folder(snapshot, ["model.safetensors"]).files == {}
 
 
+def test_junctions_are_not_entered(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Windows, a junction looks like a folder to all but `is_link`. Wine cannot create one."""
+    a = write_model(folder / "A", {"config.json": "{}", "junction/private.json": "{}"})
+    monkeypatch.setattr(auxiliary_files, "is_link", lambda path: path.name == "junction")
+    scanned = scan_folder(a, ["model.safetensors"])
+    assert list(scanned.files) == ["config.json"]
+    assert scanned.skipped == ("junction",)
+
+
 def test_unreadable_subfolder_is_skipped(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model = write_model(folder / "a", make_aux_files("a", "config.json", "lost+found/a.json"))
     scandir = os.scandir
@@ -240,12 +254,25 @@ def test_unreadable_subfolder_is_skipped(folder: Path, monkeypatch: pytest.Monke
     assert report.aux_files.skipped == ("lost+found/",)
 
 
+def test_cache_paths_of_windows_are_shortened(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit = "9" * 40
+    assert shorten_cache_paths(rf"in C:\Users\me\hub\models--a--b\snapshots\{commit}.") == "in a/b."
+    cache = folder / "Jane Doe" / "hub"
+    monkeypatch.setenv("HF_HUB_CACHE", str(cache))
+    assert shorten_cache_paths(f"in {cache / 'models--a--b' / 'snapshots' / commit}.") == "in a/b."
+
+
 @pytest.mark.long
 def test_shorten_cache_paths_is_fast_on_adversarial_text() -> None:
     """Tensor names are untrusted. With regex backtracking, this test would not finish."""
     snapshot = f"/home/me/.cache/huggingface/hub/models--some.body--a-model/snapshots/{'9' * 40}"
     assert shorten_cache_paths(f"{snapshot}/x is not {snapshot}") == "some.body/a-model/x is not some.body/a-model"
-    for text in ("/a" * 100_000 + "/models--", "/models--" * 20_000, "/models--a--" + "b--" * 50_000):
+    for text in (
+        r"/a\a" * 50_000 + "/models--",
+        "\\a" * 100_000 + "models--",
+        "/models--" * 20_000,
+        "/models--a--" + "b--" * 50_000,
+    ):
         assert shorten_cache_paths(text) == text
 
 
@@ -272,7 +299,7 @@ def test_downloaded_model_is_found_by_hub_name(folder: Path, monkeypatch: pytest
     for name in ("some.body/other", "x/../y"):
         with pytest.raises(CheckpointError, match="does not exist"):
             merge([name], out=folder / "O")
-    with pytest.raises(CheckpointError, match=r"huggingface_hub && hf download no\.body/other"):
+    with pytest.raises(CheckpointError, match=r"huggingface_hub and run: hf download no\.body/other"):
         merge(["no.body/other"], out=folder / "O")
 
 
@@ -310,6 +337,12 @@ def test_file_changed_after_scan_is_not_copied(folder: Path) -> None:
     (a / "vocab.txt").write_text("longer than it was")
     with pytest.raises(InvalidData, match="changed while it was being read"):
         result.read()
+
+
+@needs_posix("symbolic links")
+def test_file_replaced_by_a_link_after_scan_is_not_copied(folder: Path) -> None:
+    a = write_model(folder / "A", {"config.json": "{}", "vocab.txt": "ab"})
+    result = scan_folder(a).files["vocab.txt"]
     (a / "vocab.txt").unlink()
     (a / "vocab.txt").symlink_to(a / "config.json")
     with pytest.raises(Exception, match="vocab"):

@@ -26,6 +26,7 @@ from tests.checkpoint.files import (
     write_shards,
     write_torch,
 )
+from tests.machine import IS_WINDOWS, count_open_files, needs_posix
 
 TENSORS = {"w": f32(1, 2), "ids": i64(3)}
 
@@ -273,7 +274,8 @@ def test_config_and_tokenizer_are_copied(folder: Path) -> None:
     )
     b = write_model_folder(folder / "b", {"w": f32(3)}, tokenizer_json="same", vocab_txt="b", merges_txt="only b")
     (a / "folder.json").mkdir()
-    os.mkfifo(b / "pipe.json")
+    if not IS_WINDOWS:
+        os.mkfifo(b / "pipe.json")
     orders = [merge(order, out=folder / f"out{i}") for i, order in enumerate(([a, b], [b, a], [a, a, b]))]
     for report in orders:
         names = {"model.safetensors", "config.json", "tokenizer.json", "vocab.txt", "merges.txt"}
@@ -326,6 +328,7 @@ def test_safetensors_library_reads_the_output(folder: Path) -> None:
     assert str(loaded["F8_E4M3"].dtype) == "torch.float8_e4m3fn" and loaded["BOOL"].dtype == torch.bool
 
 
+@needs_posix("file names of arbitrary bytes")
 def test_file_names_need_not_be_utf8(folder: Path) -> None:
     non_utf8 = Path(os.fsdecode(os.fsencode(folder) + b"/\xff\xfe.safetensors"))
     write_safetensors(non_utf8, TENSORS)
@@ -333,10 +336,6 @@ def test_file_names_need_not_be_utf8(folder: Path) -> None:
     assert read_safetensors(report.out) == TENSORS
     other = write_safetensors(folder / "b.safetensors", {"w": f32(5, 6)})
     assert len(merge([report.out, other], sources=[non_utf8], out=folder / "out.safetensors").sources) == 2
-
-
-def count_open_files() -> int:
-    return sum(1 for _ in Path("/proc/self/fd").iterdir())
 
 
 def test_no_file_descriptors_leak(folder: Path) -> None:

@@ -10,6 +10,7 @@ import json
 import os
 import random
 import signal
+import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,8 +22,10 @@ from spikemesh.checkpoint import inspect, merge, open_checkpoint, verify
 from spikemesh.checkpoint.io import torch_file
 from spikemesh.checkpoint.io.loader import MAX_INDEX_BYTES
 from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.utils.system.process import USER_SIGNAL, signal_main_thread
 from tests.checkpoint.attacks import safetensors_files, torch_files
 from tests.checkpoint.files import f32, i64, write_safetensors, write_shards
+from tests.machine import needs_posix, require_posix
 
 NAMES = {"safetensors": "a.safetensors", "torch": "a.pt"}
 VALID = {"safetensors": safetensors_files.pack_file(safetensors_files.VALID), "torch": torch_files.VALID}
@@ -32,16 +35,15 @@ VALID = {"safetensors": safetensors_files.pack_file(safetensors_files.VALID), "t
 def time_limit(seconds: float) -> Iterator[None]:
     """Fail if the block takes longer than `seconds`."""
 
-    def fail(*_: object) -> None:
-        raise AssertionError(f"not done in {seconds} s")
-
-    before = signal.signal(signal.SIGALRM, fail)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
+    timer = threading.Timer(seconds, signal_main_thread)
+    before = signal.signal(USER_SIGNAL, lambda *_: pytest.fail(f"not done in {seconds} s"))
+    timer.start()
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        timer.cancel()
+        timer.join()
+        signal.signal(USER_SIGNAL, before)
 
 
 def is_readable(path: Path, data: bytes) -> bool:
@@ -114,7 +116,7 @@ def test_random_header_mutations_never_crash_the_reader(folder: Path) -> None:
 @pytest.mark.filterwarnings("ignore")  # torch warns about some of these files.
 def test_pickled_code_is_never_executed(folder: Path) -> None:
     marker = folder / "was-run"
-    torch_files.Command(marker).__reduce__()[0](f"touch {marker}")
+    torch_files.Command(marker).__reduce__()[0](f"echo > {marker}")
     assert marker.exists()  # The payload works, so the test would notice if it ran.
     marker.unlink()
     for number, (name, data) in enumerate(torch_files.iter_code_payloads(marker)):
@@ -173,6 +175,7 @@ def test_small_file_with_too_long_names_is_rejected(folder: Path, monkeypatch: p
 
 
 def make_pipe(path: Path) -> Path:
+    require_posix("named pipes")
     os.mkfifo(path)
     return path
 
@@ -186,7 +189,7 @@ def make_pipe(path: Path) -> Path:
         lambda folder: make_pipe(folder / "any.safetensors").parent,
         lambda folder: make_pipe(folder / "model.safetensors.index.json").parent,
         lambda _: Path("/dev/zero"),
-        lambda _: Path("/dev/null"),
+        lambda _: Path(os.devnull),
         lambda folder: folder / "nothing",
         lambda folder: folder / "nothing" / "deeper",
         lambda folder: folder / ("long" * 100),
@@ -224,6 +227,7 @@ def test_pipe_as_shard_fails_without_blocking(folder: Path) -> None:
         open_checkpoint(shards)
 
 
+@needs_posix("symbolic links")
 def test_symlink_loop_is_rejected(folder: Path) -> None:
     (folder / "a.safetensors").symlink_to(folder / "a.safetensors")
     with pytest.raises(CheckpointError, match="does not exist"):
@@ -272,10 +276,22 @@ def test_corrupt_index_is_rejected(text: str | bytes, folder: Path) -> None:
         "x/1.safetensors",
         "x/../1.safetensors",
         "a/",
+        # Windows gives these a special meaning.
+        "..\\1.safetensors",
+        "\\\\server\\share\\1.safetensors",
+        "C:1.safetensors",
+        "1.safetensors:stream",
+        "1.safetensors.",
+        "1.safetensors ",
+        "CON",
+        "com1.safetensors",
+        "nul .bin",
+        "*.safetensors",
+        "a\0",
     ],
 )
 def test_index_cannot_point_outside_its_folder(name: str, folder: Path) -> None:
-    with pytest.raises(InvalidData, match="shards must be files in the same folder as the index, got"):
+    with pytest.raises(InvalidData, match="shards must be files in the same folder as the index"):
         open_checkpoint(write_index(folder, json.dumps({"weight_map": {"w": name}})))
 
 
@@ -288,7 +304,7 @@ def test_index_that_disagrees_with_its_shards(folder: Path) -> None:
         open_checkpoint(index)
     for name in ("x" * 300, "x\0y"):
         index = write_index(folder, json.dumps({"weight_map": {"w": name}}))
-        with pytest.raises(Exception, match=r"xx|x.y") as caught:
+        with pytest.raises(Exception, match=r"xx|x\\x00y") as caught:
             open_checkpoint(index)
         assert type(caught.value).__module__ == "spikemesh.errors"
     index = write_index(folder, json.dumps({"weight_map": {"w": "1.safetensors"}}))

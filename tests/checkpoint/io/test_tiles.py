@@ -85,7 +85,7 @@ def test_ctrl_c_stops_all_threads() -> None:
 
     def work(item: int, _: Buffers) -> None:
         if item == 5:
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            signal.raise_signal(signal.SIGINT)  # As on Windows, this does not end a wait of the main thread.
         time.sleep(0.005)
         done.append(item)
 

@@ -19,10 +19,13 @@ from spikemesh.lm.data.documents import ConcatenatedText, FileSlice
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.listing import DataFile, Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
+from tests.machine import IS_WINDOWS, needs_posix
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files
 
 TEXT = b"".join(b"line %d of a text that somebody wrote\n" % n for n in range(4000))
 ROWS = make_rows(range(6000))
+ODD_NAME = "x\u00ff" if IS_WINDOWS else "x\udcff"
+"""Only on POSIX can a name have bytes that are not UTF-8."""
 
 
 def test_standard_library_has_no_tests_and_is_split_by_the_names_of_its_files() -> None:
@@ -49,19 +52,20 @@ def test_sample_of_the_standard_library_has_all_of_it() -> None:
 def test_odd_names_links_and_compressed_files_are_read(tmp_path: Path) -> None:
     texts = [TEXT[start : start + 30_000] for start in range(0, 120_000, 30_000)]
     files = {
-        "x\udcff": texts[0],
-        "deep/main?.rs": texts[1],
+        ODD_NAME: texts[0],
+        "deep/main.rs" if IS_WINDOWS else "deep/main?.rs": texts[1],
         "old.md.gz": gzip.compress(texts[2]),
         "rows.jsonl.gz": gzip.compress('{"text": "drei ü"}\n\n{"text": null}\n{"text": "four"}\r\n'.encode()),
     }
     data = write_files(tmp_path / "data", files)
     (tmp_path / "blob").write_bytes(texts[3])
-    (data / "cached.txt").symlink_to(tmp_path / "blob")
+    link_to = Path.hardlink_to if IS_WINDOWS else Path.symlink_to
+    link_to(data / "cached.txt", tmp_path / "blob")
     sample = Corpus.load(data)
     assert sorted(map(bytes, sample.train_text.documents)) == sorted([*texts, "drei ü".encode(), b"four"])
     assert not sample.skipped
     assert bytes(Corpus.load(data / "cached.txt").train_text) == texts[3]
-    assert bytes(Corpus.load(data / "x\udcff").train_text) == texts[0]
+    assert bytes(Corpus.load(data / ODD_NAME).train_text) == texts[0]
 
 
 @pytest.mark.parametrize(
@@ -116,9 +120,6 @@ def test_skipped_files_are_reported_with_reasons(tmp_path: Path) -> None:
         "disk.img.gz": gzip.compress(bytes(9999)),
     }
     write_files(tmp_path, files)
-    os.mkfifo(tmp_path / "p.txt")
-    (tmp_path / "gone.txt").symlink_to("nowhere")
-    (tmp_path / "up").symlink_to(tmp_path)
     (tmp_path / "same.txt").hardlink_to(tmp_path / "a.txt")
     sample = Corpus.load(tmp_path)
     assert bytes(sample.train_text) + bytes(sample.held_out_text) == TEXT
@@ -134,14 +135,11 @@ def test_skipped_files_are_reported_with_reasons(tmp_path: Path) -> None:
         "runs/mine": "a spikemesh node folder",
         "server.pem": "a private key",
         "disk.img.gz": "binary",
-        "p.txt": "not a regular file or folder",
-        "gone.txt": "No such file",
-        "up": "a symbolic link to a folder",
         "same.txt": "the same file as a.txt",
     }
     assert sample.skipped.keys() == expected.keys()
     assert all(reason in sample.skipped[name] for name, reason in expected.items())
-    for name in ("noise.txt", "utf16.txt", "damaged.txt", "server.pem", "p.txt"):
+    for name in ("noise.txt", "utf16.txt", "damaged.txt", "server.pem"):
         with pytest.raises(DataError, match=name):
             Corpus.load(tmp_path / name)
 
@@ -207,3 +205,21 @@ def test_huge_dataset_uses_little_memory() -> None:
         tracemalloc.stop()
     assert sample.num_dataset_bytes == pytest.approx(2 * 10**10, rel=0.1)
     assert files.num_read_bytes < 100_000_000 and peak < 200_000_000
+
+
+@needs_posix("symbolic links")
+def test_pipes_and_links_to_folders_are_skipped(tmp_path: Path) -> None:
+    write_files(tmp_path, {"a.txt": TEXT})
+    os.mkfifo(tmp_path / "p.txt")
+    (tmp_path / "gone.txt").symlink_to("nowhere")
+    (tmp_path / "up").symlink_to(tmp_path)
+    skipped = Corpus.load(tmp_path).skipped
+    expected = {
+        "p.txt": "not a regular file or folder",
+        "gone.txt": "No such file",
+        "up": "a symbolic link to a folder",
+    }
+    assert skipped.keys() == expected.keys()
+    assert all(reason in skipped[name] for name, reason in expected.items())
+    with pytest.raises(DataError, match=r"p\.txt"):
+        Corpus.load(tmp_path / "p.txt")

@@ -26,6 +26,7 @@ from spikemesh.checkpoint.io.filenames import INDEX, WEIGHT_SUFFIXES
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import NO_FOLLOW, NO_WAIT, open_file
+from spikemesh.utils.system.paths import is_link
 
 MAX_FILES = 1000
 MAX_FILE_BYTES = 128 << 20
@@ -136,7 +137,7 @@ def scan_folder(folder: Path, weight_names: Collection[str] = ()) -> AuxFolder:
                 continue
             for entry in entries:
                 name = subfolder + entry.name
-                if entry.is_dir(follow_symlinks=False):
+                if entry.is_dir(follow_symlinks=False) and not is_link(Path(entry.path)):
                     if entry.name.startswith(".") or entry.name in LOG_FOLDERS or name.count("/") >= MAX_DEPTH:
                         skipped.append(name + "/")
                     else:

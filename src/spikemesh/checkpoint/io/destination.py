@@ -27,6 +27,7 @@ from spikemesh.checkpoint.io.filenames import (
 from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.errors import CheckpointError
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.paths import is_link, is_same_file
 from spikemesh.utils.units import quote_path
 
 REPLACEABLE_WEIGHT_SUFFIXES = frozenset((".safetensors", ".bin", ".pt", ".pth"))
@@ -87,7 +88,7 @@ def require_inputs_kept(out: Path, inputs: Iterable[Checkpoint]) -> None:
         # Neither a file of the checkpoint may be deleted, nor a symlink through which it was opened.
         paths = [file.path for file in checkpoint.files]
         locations = [*(path.resolve() for path in paths), *(path.parent.resolve() / path.name for path in paths)]
-        if any(location.is_relative_to(out.resolve()) for location in locations):
+        if any(is_same_file(out, path) for location in locations for path in (location, *location.parents)):
             raise CheckpointError(
                 f"writing {out} would destroy the input {checkpoint.path}, which cannot be recovered from the merge. "
                 "Choose another output name."
@@ -107,7 +108,7 @@ def check_replaceable(out: Path, new_names: Collection[str] | None) -> None:
     Raises:
         CheckpointError: If the folder contains anything that must not be deleted.
     """
-    if not out.is_dir() or out.is_symlink():
+    if not out.is_dir() or is_link(out):
         return
     with os_errors("reading", out):
         names = list(islice(_walk_names(out), MAX_ENTRIES))
@@ -137,7 +138,7 @@ def _walk_names(folder: Path, prefix: str = "") -> Iterator[str]:
         for entry in sorted(islice(entries, MAX_ENTRIES), key=lambda entry: entry.name):
             if not entry.is_dir():
                 yield prefix + entry.name
-            elif entry.is_symlink():
+            elif is_link(Path(entry.path)):
                 yield prefix + entry.name + "/"
             else:
                 inner = _walk_names(Path(entry.path), f"{prefix}{entry.name}/")
@@ -208,4 +209,4 @@ def is_single_file(out: Path) -> bool:
 
 def path_exists(path: Path) -> bool:
     """Return whether `path` exists. A broken symlink counts as existing."""
-    return path.exists() or path.is_symlink()
+    return path.exists() or is_link(path)

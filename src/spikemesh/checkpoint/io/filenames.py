@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from spikemesh.errors import CheckpointError
+from spikemesh.utils.system.paths import is_portable_name
 
 WEIGHT_SUFFIXES = frozenset(
     ".safetensors .bin .pt .pth .ckpt .gguf .ggml .onnx .h5 .msgpack .npz .pkl .pickle .pb .tflite".split()  # noqa: SIM905
@@ -85,6 +86,8 @@ def choose_output_stem(names: Iterable[tuple[str, bool]]) -> str:
     if len(distinct) != 1:
         return DEFAULT_STEM
     (stem,) = distinct
+    if not is_portable_name(stem + SUFFIX):  # A shard index could not list it.
+        return DEFAULT_STEM
     return stem if STANDARD_STEM.fullmatch(stem) or all(is_folder for _, is_folder in stems) else DEFAULT_STEM
 
 

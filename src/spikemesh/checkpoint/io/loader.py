@@ -31,6 +31,7 @@ from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import is_repo_id, resolve_model_path
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.system.paths import is_portable_name
 from spikemesh.utils.units import quote_path
 
 MAX_INDEX_BYTES = 64 << 20
@@ -99,7 +100,7 @@ def find_checkpoint(path: Path) -> Path:
     with os_errors("opening", path):
         exists = path.exists()
     if not exists:
-        download = f" If it is a Hugging Face Hub model, run: pip install huggingface_hub && hf download {path}"
+        download = f" If it is a Hugging Face Hub model, install huggingface_hub and run: hf download {path.as_posix()}"
         may_be_on_hub = is_repo_id(path) and not path.parent.exists()
         hint = download if may_be_on_hub else ""
         raise CheckpointError(f"{path} does not exist. Expected a checkpoint file or a folder that contains one.{hint}")
@@ -247,8 +248,11 @@ def _collect_tensors(
 
 
 def _open_shard(index_path: Path, name: str) -> Checkpoint:
-    if Path(name).name != name or name in ("", ".", ".."):
-        raise InvalidData(f"{index_path}: shards must be files in the same folder as the index, got {name[:200]!r}.")
+    if not is_portable_name(name):
+        raise InvalidData(
+            f"{index_path}: shards must be files in the same folder as the index, with names that are valid on every "
+            f"system, got {name[:200]!r}."
+        )
     path = index_path.parent / name
     with os_errors("opening", path):
         exists = path.exists()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -39,6 +39,8 @@ def iter_tiles(num_elements: int, tile_size: int) -> Iterator[Tile]:
 
 
 PAGE_BYTES = 4096
+POLL_S = 0.1
+"""How long the main thread waits at a time. On Windows, Ctrl-C takes effect only after a wait."""
 
 
 class Buffers:
@@ -89,8 +91,10 @@ def parallel_for_each(
     count = num_threads or 2 * usable_cores()  # About half of the threads are waiting for the disk.
     with ThreadPoolExecutor(count) as pool:
         try:
-            futures = [pool.submit(loop) for _ in range(count)]
-            for future in as_completed(futures):
-                future.result()
+            running = {pool.submit(loop) for _ in range(count)}
+            while running:
+                done, running = wait(running, POLL_S, FIRST_EXCEPTION)
+                for future in done:
+                    future.result()
         finally:
             stop.set()

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import shutil
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -31,18 +30,14 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.checkpoint.io.source import TensorInfo
 from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Bytes
 from spikemesh.errors import CheckpointError, InvalidData, StoreError
-from spikemesh.utils.files.atomic import remove_abandoned
+from spikemesh.utils.files.atomic import discard_tree, remove_abandoned, replace_path
 from spikemesh.utils.files.lock import mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
 from spikemesh.utils.system.files import (
-    TEMP_SUFFIX,
     open_direct,
     open_file,
     preallocate,
-    remove_file,
-    rename,
-    swap_paths,
     sync_file,
     sync_path,
     temp_path,
@@ -156,7 +151,6 @@ class CheckpointWriter:
         self._direct = self.num_bytes > PAGE_CACHE_FRACTION * available_memory_bytes()
         self._temporary = temp_path(out)
         self._locks = ExitStack()
-        self._backup = self._temporary.with_suffix(".old" + TEMP_SUFFIX)
         self._files: list[tuple[OutputFile, list[Entry]]] = []
         self._weight_map = {tensor.name: name for name, group in zip(names, groups, strict=True) for tensor in group}
         self._locations: dict[str, TensorLocation] = {}
@@ -232,7 +226,7 @@ class CheckpointWriter:
             if not self._is_file:
                 self._finish_folder(aux_updates, durable)
             self._close()  # Windows cannot rename a folder in which a file is open.
-            self._rename()
+            replace_path(self._temporary, self.out)
             sync_path(self.out.parent)
 
     def _copy_aux_files(self) -> None:
@@ -259,32 +253,10 @@ class CheckpointWriter:
             for path in (*(self._temporary / name for name in written), *inside, self._temporary):
                 sync_path(path)
 
-    def _rename(self) -> None:
-        """Move the output to its final path, replacing whatever is there.
-
-        A rename cannot overwrite a folder, so the temporary path and the final path are swapped atomically instead.
-        If the file system cannot swap paths, the old output is moved aside first.
-        """
-        if self._is_file and not self.out.is_dir():
-            rename(self._temporary, self.out)
-            return
-        if path_exists(self.out) and swap_paths(self._temporary, self.out):
-            return  # The old output now has the temporary name, and `discard` deletes it.
-        try:
-            if path_exists(self.out):
-                rename(self.out, self._backup)
-            rename(self._temporary, self.out)
-        except BaseException:
-            if path_exists(self._backup) and not path_exists(self.out):
-                rename(self._backup, self.out)
-            raise
-
     def discard(self) -> None:
         """Close all files and delete the temporary ones. A finished output is not affected."""
         self._close()
-        _remove(self._temporary)
-        if path_exists(self.out):  # Otherwise the old output could not be moved back, and this is its only copy.
-            _remove(self._backup)
+        discard_tree(self._temporary)
 
     def _close(self) -> None:
         for file, _ in self._files:
@@ -308,14 +280,6 @@ def _require_readable(path: Path, entries: Sequence[Entry], metadata: Mapping[st
         f"{path} was written but cannot be read back ({reason:.300}). Any existing output is unchanged. Check the "
         "disk and try again."
     )
-
-
-def _remove(path: Path) -> None:
-    with contextlib.suppress(OSError):
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            remove_file(path)
 
 
 def _split_into_shards(tensors: Sequence[TensorInfo], shard_bytes: int | None) -> list[list[TensorInfo]]:

@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import StoreError
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.files import open_reader
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -33,7 +34,7 @@ class FileSlice:
 
     def __bytes__(self) -> bytes:
         """Read the range, or raise `StoreError` if the file was removed or truncated."""
-        with os_errors("reading", self.file), self.file.open("rb") as file:
+        with os_errors("reading", self.file), open_reader(self.file) as file:
             file.seek(self.start)
             data = file.read(self.num_bytes)
         if len(data) < self.num_bytes:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from spikemesh.lm.data import layout
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, HELD_OUT_PERCENT, DataFile, Folder, Listing
+from spikemesh.utils.system.paths import get_file_id, is_hidden, is_link
 
 REASON_NODE_FOLDER = "a spikemesh node folder, which contains a private key"
 REASON_HIDDEN = "hidden or generated"
@@ -57,7 +58,7 @@ def list_standard_library() -> Listing:
 
 def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:
     """Yield `(relative name, path)` once per file under `root`, even if several links point to it."""
-    names_by_inode: dict[tuple[int, int], str] = {}
+    names_by_id: dict[object, str] = {}
 
     def relative_name(path: Path) -> str:
         return path.relative_to(root).as_posix()
@@ -71,23 +72,23 @@ def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path
             folders.clear()
             continue
         for path in (Path(folder, name) for name in sorted(folders)):
-            if path.name.startswith(".") or path.name == "__pycache__" or path.is_symlink():
-                skipped[relative_name(path)] = REASON_FOLDER_LINK if path.is_symlink() else REASON_HIDDEN
+            if is_hidden(path) or path.name == "__pycache__" or is_link(path):
+                skipped[relative_name(path)] = REASON_FOLDER_LINK if is_link(path) else REASON_HIDDEN
                 folders.remove(path.name)
         folders.sort()
         for path in (Path(folder, name) for name in sorted(files)):
-            if path.name.startswith("."):  # Hidden files may contain credentials.
+            if is_hidden(path):  # Hidden files may contain credentials.
                 skipped[relative_name(path)] = REASON_HIDDEN
                 continue
             if layout.GENERATED.fullmatch(path.name):
                 skipped[relative_name(path)] = layout.REASON_METADATA
                 continue
             try:
-                info = path.stat()
+                file_id = get_file_id(path)
             except OSError as error:
                 skip_unreadable(error)
                 continue
-            original_name = names_by_inode.setdefault((info.st_dev, info.st_ino), relative_name(path))
+            original_name = names_by_id.setdefault(file_id, relative_name(path))
             if original_name == relative_name(path):
                 yield original_name, path
             else:

@@ -15,7 +15,7 @@ from spikemesh.lm.data.hub import list_hub_files
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, Listing, Origin, Web
 from spikemesh.lm.data.local import list_local_files, list_standard_library
 from spikemesh.lm.data.urls import pin_urls
-from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset, is_url
+from spikemesh.utils.files.hub import check_dataset_exists, format_location, is_hub_dataset, is_url
 
 
 class Found(NamedTuple):
@@ -48,7 +48,7 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
         patterns = re.split(r"\s+(?=\w+://)", str(location).strip())  # The key of an S3 object may contain spaces.
         files = pin_urls(patterns, Retrier.for_waiting_user())
     elif is_hub_dataset(location):
-        origin, files, splits = list_hub_files(str(location), Retrier.for_waiting_user())
+        origin, files, splits = list_hub_files(format_location(location), Retrier.for_waiting_user())
     else:
         origin, files = list_local_files(Path(location).absolute(), skipped)
 

@@ -24,10 +24,11 @@ from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME, describe_tokenizer
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
-from spikemesh.utils.files.hub import check_dataset_exists, is_hub_dataset
+from spikemesh.utils.files.hub import check_dataset_exists, format_location, is_hub_dataset
 from spikemesh.utils.files.os_errors import check_writable, os_errors
 from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system.paths import is_same_file
 
 if TYPE_CHECKING:
     from spikemesh.run.handle import Run
@@ -105,9 +106,8 @@ def export_hf(
     if data is not None:
         evaluation = evaluate_weights(weights, DocumentStream(data, column, progress), progress=progress)
         # The card is for publishing, so it does not show local folders.
-        measurement = Measurement(
-            str(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name, evaluation
-        )
+        name = format_location(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name
+        measurement = Measurement(name, evaluation)
     progress.begin(f"writing {out.name}", 0)
     tensors = _convert_tensors(weights)
     files: dict[str, Data] = {
@@ -131,7 +131,7 @@ def _check_destination(out: Path, *, force: bool) -> None:
         raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
     if out.is_file() or out.suffix == ".safetensors":
         raise CheckpointError(f"a Hugging Face model is a folder, but {out} names a file. Choose another name.")
-    if out.resolve() == Path.cwd():
+    if is_same_file(out, Path.cwd()):
         raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
     with os_errors("reading", out):
         names = {entry.name for entry in out.iterdir()} if out.exists() else set()

@@ -7,7 +7,9 @@ has an *index*, a tensor of settings and offsets from which the C runtime loads 
 
 from __future__ import annotations
 
+import errno
 import mmap
+import os
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -23,12 +25,11 @@ from spikemesh.lm.model.quantization import SCALE_SUFFIX, QuantizedTensor, Weigh
 from spikemesh.lm.model.runtime_index import INDEX_NAME, plan_compact_file
 from spikemesh.lm.model.weights import DenseView, Floats, ModelWeights, check_stored_shapes, require_finite
 from spikemesh.swarm.codec import LazyTensor, TensorFileLayout, iter_tensor_file_parts, read_metadata, view_weights
-from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.atomic import make_folder
+from spikemesh.utils.files.atomic import discard, make_folder, replace_path, write_temp_file
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, WEIGHT_FORMAT_KEY
-from spikemesh.utils.system.files import open_reader
+from spikemesh.utils.system.files import open_reader, sync_path
 
 MODEL_FILE_NAME = "model.safetensors"
 """The name of the model file in a folder."""
@@ -105,8 +106,15 @@ def write_model_file(path: Path, weights: ModelWeights, *, dense: bool = False) 
         tensors |= weights.arrays
     file_layout = TensorFileLayout.from_shapes({name: (t.dtype, t.shape) for name, t in tensors.items()}, metadata)
     with os_errors("writing", path):
+        if path.is_dir():  # `replace_path` would delete it.
+            raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
         check_space(path.parent, file_layout.num_bytes)
-    write_file_atomic(path, iter_tensor_file_parts(tensors, metadata))
+        temp = write_temp_file(path, iter_tensor_file_parts(tensors, metadata))
+        try:
+            replace_path(temp, path)
+        finally:
+            discard(temp)
+        sync_path(path.parent)
 
 
 def _iter_dense_tiles(weights: ModelWeights, name: str) -> Iterator[Floats]:

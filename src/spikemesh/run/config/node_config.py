@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, get_args
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 import tomli_w
@@ -32,7 +32,7 @@ from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.hub import REPO_ID, is_remote_dataset
+from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_dataset
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
 from spikemesh.utils.system.files import read_file
@@ -206,7 +206,7 @@ def encode_path(path: Path) -> str:
     try:
         str(path).encode()
     except UnicodeEncodeError:
-        return path.as_uri()
+        return "file://" + quote(os.fsencode(path))
     return str(path)
 
 
@@ -214,7 +214,7 @@ def encode_dataset(location: str | Path) -> str:
     """Like `encode_path`, but leave the name of a Hub dataset and URLs as they are."""
     if location == "":  # As a path, this would be the current folder.
         raise DataError("the dataset path is empty. Specify a text file or a folder.")
-    return str(location) if is_remote_dataset(location) else encode_path(Path(location))
+    return format_location(location) if is_remote_dataset(location) else encode_path(Path(location))
 
 
 def decode_dataset(text: str) -> str | Path:

@@ -19,6 +19,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from spikemesh.errors import DataError, TicketError, check_is_list
+from spikemesh.utils.system.paths import is_same_file
 from spikemesh.utils.units import format_tokens
 
 MAX_QUOTED_CHARS = 200
@@ -36,7 +37,7 @@ SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
 MAX_DURATION_S = 366 * 86_400
 MINUTES_PER_DAY = 24 * 60
 
-_MISTYPED_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]*(:|;?//)")
+_MISTYPED_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]+(:|;?//)")  # One letter is a drive on Windows.
 _DURATION_PART = re.compile(r"([0-9]{1,9})([dhm])")
 _HOUR_RANGE = re.compile(r"([0-9]{1,2})(?::([0-5][0-9]))?-([0-9]{1,2})(?::([0-5][0-9]))?")
 
@@ -67,7 +68,7 @@ def _list_run_folders(parent: Path) -> list[Path]:
 
 def check_separate_folders(folder: Path, dataset_path: Path) -> None:
     """Raise `DataError` if the node's folder is the dataset's folder."""
-    if dataset_path.is_dir() and folder.resolve() == dataset_path.resolve():
+    if dataset_path.is_dir() and is_same_file(folder, dataset_path):
         raise DataError(
             f"{folder} is the dataset's folder. A node's folder holds a secret key, which must not end up in the "
             f"training data. Choose another folder for the node, such as {folder / 'run'}."

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from spikemesh.errors import StoreError
 from spikemesh.utils.files.lock import is_unused, mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import (
@@ -22,7 +23,9 @@ from spikemesh.utils.system.files import (
     sync_file,
     sync_path,
     temp_path,
+    try_rename,
 )
+from spikemesh.utils.system.paths import is_link
 
 MIN_ABANDONED_AGE_S = 60.0
 """`remove_abandoned` keeps temporary files younger than this, because their writers may not have locked them yet."""
@@ -63,25 +66,56 @@ def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
     """
     remove_abandoned(path)
     temp = temp_path(path)
-    old = temp.with_suffix(".old" + TEMP_SUFFIX)  # `remove_abandoned` keeps it, since it may be the only copy.
     with os_errors("writing", path):
         temp.mkdir()
         try:
             with mark_in_use(temp):
                 for name, data in files.items():
                     write_file_atomic(temp / name, data)
-            # A rename cannot replace a folder that has files. Swap the two if the OS can, or else move the old one
-            # aside first. `finally` puts it back if the second rename fails.
-            if not (path.exists() and swap_paths(temp, path)):
-                if path.exists():
-                    rename(path, old)
-                rename(temp, path)
+            replace_path(temp, path)
             sync_path(path.parent)
         finally:
-            shutil.rmtree(temp, ignore_errors=True)
-            if old.exists() and not path.exists():
-                rename(old, path)
-            shutil.rmtree(old, ignore_errors=True)
+            discard_tree(temp)
+
+
+def replace_path(temp: Path, path: Path) -> None:
+    """Rename the file or folder `temp` to `path`, and delete whatever was there.
+
+    A rename cannot replace a folder, or on Windows a file that is open or mapped. The two are then swapped. If the
+    system cannot do that either, the old one is moved aside first, and `path` is missing for a moment.
+
+    Raises:
+        OSError: The old file or folder is still at `path`.
+        StoreError: It could not be moved back, and the message says where it is.
+    """
+    if not os.path.lexists(path):
+        rename(temp, path)
+        return
+    if not temp.is_dir() and not path.is_dir() and try_rename(temp, path):
+        return
+    if swap_paths(temp, path):
+        discard_tree(temp)
+        return
+
+    old = temp.with_suffix(".old" + TEMP_SUFFIX)  # `remove_abandoned` keeps it, since it may be the only copy.
+    try:
+        rename(path, old)
+        rename(temp, path)
+    except BaseException:
+        if not os.path.lexists(path):
+            _move_back(old, path)
+        raise
+    discard_tree(old)
+
+
+def _move_back(old: Path, path: Path) -> None:
+    try:
+        rename(old, path)
+    except OSError as error:
+        raise StoreError(
+            f"{path} could not be replaced ({error.strerror}), and its old version is now at {old}.",
+            hint=f"Rename that to {path.name}.",
+        ) from error
 
 
 def write_temp_file(path: Path, data: Data, *, private: bool = False, fsync: bool = True, cache: bool = True) -> Path:
@@ -111,10 +145,10 @@ def remove_abandoned(path: Path) -> None:
         for candidate in [entry for entry in path.parent.iterdir() if pattern.fullmatch(entry.name)]:
             if (
                 time.time() - candidate.lstat().st_mtime > MIN_ABANDONED_AGE_S
-                and not candidate.is_symlink()
+                and not is_link(candidate)
                 and is_unused(candidate)
             ):
-                shutil.rmtree(candidate) if candidate.is_dir() else candidate.unlink()
+                discard_tree(candidate)
 
 
 def _write_all(fd: int, data: Data, *, cache: bool) -> None:
@@ -134,6 +168,15 @@ def discard(path: Path) -> None:
     """Delete a file, ignoring errors."""
     with contextlib.suppress(OSError):
         remove_file(path)
+
+
+def discard_tree(path: Path) -> None:
+    """Delete a file, a link, or a folder with its contents, ignoring errors."""
+    with contextlib.suppress(OSError):
+        if path.is_dir() and not is_link(path):
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            remove_file(path)
 
 
 def make_folder(folder: Path) -> None:

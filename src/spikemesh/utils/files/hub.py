@@ -21,10 +21,10 @@ DATASET_PREFIX = "hf:"
 """Marks the name of a Hub dataset where a path is expected, so that a mistyped path never starts a download."""
 COMMIT = re.compile(r"[0-9a-f]{40}")
 SNAPSHOT = re.compile(
-    r"(?:(?:[\w.~][\w.~+-]{0,254})?(?:/[^/\s]{1,255}){0,64}/)?"
-    r"models--([^/\s]{1,96}?)--([^/\s]{1,96})/snapshots/[0-9a-f]{40}"
+    r"(?:(?:[A-Za-z]:|[\w.~][\w.~+-]{0,254})?(?:[/\\][^/\\\s]{1,255}){0,64}[/\\])?"
+    r"models--([^/\\\s]{1,96}?)--([^/\\\s]{1,96})[/\\]snapshots[/\\][0-9a-f]{40}"
 )
-"""Matches a snapshot folder's path within text: any parent folders, and then OWNER and NAME as the two groups.
+"""Matches a snapshot folder's path within text: any drive and parent folders, then OWNER and NAME as the two groups.
 
 Repetitions are bounded, so crafted text cannot make matching slow.
 """
@@ -52,6 +52,11 @@ def is_hub_dataset(path: str | Path) -> bool:
     return str(path).startswith(DATASET_PREFIX)
 
 
+def format_location(location: str | Path) -> str:
+    """Return a dataset's location as text. On Windows, a `Path` has turned the slash of a Hub name into a backslash."""
+    return location.as_posix() if isinstance(location, Path) and is_hub_dataset(location) else str(location)
+
+
 def is_url(location: str | Path) -> bool:
     return str(location).startswith(("https://", "http://", "s3://"))
 
@@ -63,18 +68,22 @@ def is_remote_dataset(location: str | Path) -> bool:
 def join_locations(locations: str | Path | Sequence[str | Path]) -> str:
     """Return one string for a dataset, in which whitespace separates URLs. Raise `DataError` for several paths."""
     if isinstance(locations, str | os.PathLike):
-        return str(locations)
+        return format_location(locations)
     if len(locations) != 1 and not all(map(is_url, locations)):
         raise DataError(
             f"expected one path, one Hub dataset or some URLs, got {', '.join(map(str, locations)):.200}.",
             hint="To train on several local files, put them into one folder.",
         )
-    return " ".join(map(str, locations))
+    return " ".join(map(format_location, locations))
 
 
 def shorten_cache_paths(text: str) -> str:
     """Replace the paths of cached snapshots in `text` with their repository ids."""
-    return SNAPSHOT.sub(r"\1/\2", text) if "models--" in text else text
+    if "models--" not in text:
+        return text
+    # `SNAPSHOT` would stop at a space, which the home folder often has on Windows.
+    text = text.replace(str(_cache_dir() / "models--"), "models--")
+    return SNAPSHOT.sub(r"\1/\2", text)
 
 
 def _cache_dir() -> Path:
@@ -96,7 +105,8 @@ def check_dataset_exists(location: str | Path | None) -> None:
         raise DataError("the dataset path is empty. Specify a text file or a folder.")
     path = Path(location)
     if not is_remote_dataset(location) and not path.exists():
-        hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path}." if is_repo_id(path) else ""
+        hub_hint = f" For a dataset on the Hugging Face Hub, use {DATASET_PREFIX}{path.as_posix()}."
+        hint = hub_hint if is_repo_id(path) else ""
         if re.match(r"\W*https?:/|[\w.-]+(:\d+|\.[a-z]{2,})/", str(location)):
             hint = " A URL must start with https://, without any quotes before that."
         raise DataError(f"the dataset {location} does not exist. Specify a text file or a folder.{hint}")

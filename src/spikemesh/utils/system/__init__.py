@@ -6,6 +6,7 @@ Modules:
     folders: Where the system keeps settings and temporary files.
     install: The volunteers' installer, and the build of torch that an NVIDIA card needs.
     memory: How much memory there is, and settings of the allocator.
+    paths: Reserved names, links, hidden files, and whether two names lead to one file.
     power: The battery, and keeping the machine awake.
     process: Cores, priority, clocks and signals.
     terminal: The standard streams, and quoting for the user's shell.

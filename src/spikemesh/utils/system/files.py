@@ -175,6 +175,17 @@ def rename(source: Path, target: Path) -> None:
         source.replace(target)
 
 
+def try_rename(source: Path, target: Path) -> bool:
+    """Do what `rename` does, but return False at once if Windows refuses because a file is open or mapped."""
+    try:
+        source.replace(target)
+    except OSError as error:
+        if not may_be_in_use(error):
+            raise
+        return False
+    return True
+
+
 def swap_paths(first: Path, second: Path) -> bool:
     """Atomically swap the names of two files or folders. Return False if the OS or the file system cannot."""
     renameat2 = find_libc_function("renameat2")

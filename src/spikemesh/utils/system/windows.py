@@ -22,6 +22,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
+from spikemesh.utils.system.paths import is_link
+
 assert sys.platform == "win32"  # mypy skips the rest when it checks another system.
 
 Result = TypeVar("Result")
@@ -180,11 +182,11 @@ def remove_file(path: Path, hidden_path: Path) -> None:
 
     A deleted file may keep its name until then, so it is first renamed to `hidden_path`.
     """
-    if path.is_dir() and not path.is_symlink():
+    if path.is_dir() and not is_link(path):
         raise OSError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(path))
     retry_while_in_use(lambda: path.rename(hidden_path))
-    # `DeleteFile` refuses a mapped file, but this way of deleting does not.
-    options = FILE_FLAG_DELETE_ON_CLOSE | FILE_FLAG_OPEN_REPARSE_POINT
+    # `DeleteFile` refuses a mapped file, but this way of deleting does not. The last flag admits a link to a folder.
+    options = FILE_FLAG_DELETE_ON_CLOSE | FILE_FLAG_OPEN_REPARSE_POINT | FILE_FLAG_BACKUP_SEMANTICS
     os.close(retry_while_in_use(lambda: _create_file(hidden_path, DELETE, OPEN_EXISTING, options)))
 
 
