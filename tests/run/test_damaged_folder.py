@@ -179,7 +179,8 @@ def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
 
 def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: Path) -> None:
     folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))
-    for path in (folder.status_path, folder.frozen_path, get_backup_path(folder.invite_path)):
+    state_path = next((folder.path / "optimizer").iterdir())
+    for path in (folder.status_path, folder.frozen_path, state_path, get_backup_path(folder.invite_path)):
         temp_path(path).touch()
     assert run_and_get_error(folder.path, FakeTraining(1), image.digest) is None
     assert not [*folder.path.rglob(f"*{TEMP_SUFFIX}")]

@@ -20,7 +20,7 @@ from spikemesh.notices import Notice
 from spikemesh.run import pause
 from spikemesh.run.backups import FOLDER_NAME as BACKUP_FOLDER_NAME
 from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
-from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, PEERS, PORT, RunFolder
+from spikemesh.run.folder import DATASET, GENESIS, INVITE, NODE_ID, OPTIMIZER, PEERS, PORT, RunFolder
 from spikemesh.swarm.codec.checksum import verify_file
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
@@ -59,7 +59,7 @@ def find_damaged_files(folder: RunFolder) -> Iterator[Notice]:
 
 def restore_files(folder: RunFolder) -> list[Notice]:
     """Set each damaged file aside, and restore it if it has a backup. The caller must hold the folder's lock."""
-    for subfolder in (folder.frozen_path.parent, folder.path / BACKUP_FOLDER_NAME):
+    for subfolder in (folder.frozen_path.parent, folder.path / OPTIMIZER, folder.path / BACKUP_FOLDER_NAME):
         with contextlib.suppress(OSError):
             remove_temp_files(subfolder)  # A kill may have left one that is as large as the model.
     damaged = list(find_damaged_files(folder))

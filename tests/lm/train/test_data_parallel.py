@@ -37,6 +37,14 @@ def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> l
     return selected
 
 
+@pytest.mark.parametrize("has_nccl", [False, True])
+def test_gpu_ranks_ask_for_nccl_only_where_it_exists(has_nccl: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: has_nccl)
+    follow_as_rank_1(monkeypatch, "cuda", num_gpus=2)
+    (backend,) = torch.distributed.init_process_group.call_args.args
+    assert ("nccl" in backend) == has_nccl
+
+
 @pytest.mark.parametrize(("device", "expected"), [("cpu", []), ("cuda", [1])])
 def test_rank_selects_a_gpu_only_to_train_on_it(
     device: str, expected: list[int], monkeypatch: pytest.MonkeyPatch

@@ -35,6 +35,7 @@ from spikemesh.diloco.rounds.participation import Activity, classify_guests, cou
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.notices import Code, Notice
+from spikemesh.run.folder import OPTIMIZER
 from spikemesh.run.pause import find_role_pause
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
@@ -91,7 +92,7 @@ class RoundManager:
         self._ledger = node.ledger
         self.round_tokens = node.ledger.genesis.round_tokens
         self._node_folder = folder.absolute()
-        self._folder = folder / "optimizer"
+        self._folder = folder / OPTIMIZER
         self._get_user_pause_reason = get_pause_reason
         self.is_started = False
         self.is_stopping = False

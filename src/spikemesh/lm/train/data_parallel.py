@@ -52,7 +52,9 @@ class _Reset(msgspec.Struct, tag=True):
 
 def init_ranks() -> Ranks:
     """Connect to the other processes that `torchrun` has started. This does not use a GPU yet."""
-    dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
+    # Windows has no NCCL. gloo also accepts CUDA tensors, which it sends through the CPU.
+    can_use_nccl = torch.cuda.is_available() and dist.is_nccl_available()
+    dist.init_process_group("cpu:gloo,cuda:nccl" if can_use_nccl else "gloo")
     return Ranks()
 
 
