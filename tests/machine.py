@@ -27,6 +27,7 @@ POSIX_FEATURES = {
     "a POSIX shell",
     "device files",
     "direct I/O",
+    "fcntl",
     "file names of arbitrary bytes",
     "fork",
     "glibc",

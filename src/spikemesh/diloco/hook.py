@@ -240,9 +240,9 @@ class StepHook:
     async def _start_round(self) -> Outcome:
         """Wait until training may start a round or continue it, and take the merged weights."""
         rounds = self._rounds
-        wait_start_s = time.monotonic()
+        wait_start_s = time.perf_counter()
         await self._worker.call(rounds.wait_until_ready())
-        self._waited_s = time.monotonic() - wait_start_s
+        self._waited_s = time.perf_counter() - wait_start_s
         if rounds.is_stopping:
             return Outcome.SAVE_AND_STOP
         if not rounds.is_finished:
@@ -263,7 +263,7 @@ class StepHook:
         """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""
         learner = self._learner
         rounds = self._rounds
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         try:
             # The state is saved first, so that a crash never leaves a published update without its state.
             result = learner.compute_update_and_save(ended, rounds.records, rounds.save_next_state)
@@ -281,7 +281,7 @@ class StepHook:
             return Outcome.STOP
         # Deleting a large file can take a second, so the rebase does not wait for it.
         _, outcome = await asyncio.gather(deleting, self._start_round())
-        learner.round_length.record_publishing(time.monotonic() - start_s - self._waited_s)
+        learner.round_length.record_publishing(time.perf_counter() - start_s - self._waited_s)
         return outcome
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:

@@ -29,8 +29,11 @@ from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.repair import make_damage_error
+from spikemesh.utils.files.os_errors import BRIEF_WAIT_S, skip_if_in_use
 
 STATUS_PERIOD_S = 0.5
+LAST_STATUS_WAIT_S = 2.0
+"""How long a stopping node waits for a reader of `status.json`, since no later write would make up for this one."""
 
 
 class Worker(Protocol):
@@ -129,13 +132,15 @@ class NodeSession:
                     self.node.events.emit(event)
                 await asyncio.sleep(STATUS_PERIOD_S)
         finally:
-            self.write_status(worker)
+            self.write_status(worker, wait_s=LAST_STATUS_WAIT_S)
 
-    def write_status(self, worker: Worker | None) -> NodeStatistics:
-        """Update `status.json` and `peers.json`, and return the statistics that were written."""
+    def write_status(self, worker: Worker | None, *, wait_s: float = BRIEF_WAIT_S) -> NodeStatistics:
+        """Update `status.json` and `peers.json`, and return the statistics. Skip a file that is held for `wait_s`."""
         stats = self.statistics(worker)
-        self.folder.write_statistics(stats)
-        self.save_peers()
+        with skip_if_in_use(wait_s):
+            self.folder.write_statistics(stats)
+        with skip_if_in_use(wait_s):
+            self.save_peers()
         return stats
 
     def save_peers(self) -> None:

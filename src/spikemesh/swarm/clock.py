@@ -47,7 +47,7 @@ class SystemClock:
     """The `Clock` of the operating system."""
 
     def monotonic_s(self) -> float:
-        return time.monotonic()
+        return time.perf_counter()  # On Windows, `time.monotonic` advances in steps of 16 ms before Python 3.13.
 
     def boottime_s(self) -> float:
         return uptime_s()

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
+from tests.support.permissions import is_private
+from spikemesh.utils.system.files import limit_waiting, temp_path
 from spikemesh.errors import BlobMissing, StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store import Store, blobs, get_blob_path
 from spikemesh.utils.files import write_file_atomic
@@ -169,6 +171,19 @@ def test_open_without_create_requires_a_store(folder: Path) -> None:
     Store.open(folder, create=False).close()
 
 
+def test_open_rejects_a_folder_whose_files_would_exceed_the_path_limit(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The folder is refused if, and only if, the longest path in it would not fit, with a small margin."""
+    longest = temp_path(temp_path(get_blob_path(folder / "pieces", bytes(32))))
+    monkeypatch.setattr("spikemesh.swarm.store.store.get_max_path_chars", lambda: len(str(longest)) - 1)
+    with pytest.raises(StoreError, match="too long for Windows"):
+        Store.open(folder)
+    assert not folder.exists()
+    monkeypatch.setattr("spikemesh.swarm.store.store.get_max_path_chars", lambda: len(str(longest)) + 10)
+    Store.open(folder).close()
+
+
 def test_open_rejects_a_regular_file(folder: Path) -> None:
     folder.write_bytes(b"a file")
     with pytest.raises(StoreError, match=str(folder)):
@@ -181,7 +196,7 @@ def test_atomic_write_replaces_file_and_sets_mode(folder: Path) -> None:
     write_file_atomic(path, b"old", private=True)
     write_file_atomic(path, b"new", private=True)
     assert path.read_bytes() == b"new"
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert is_private(path)
     assert list(folder.iterdir()) == [path]
 
 
@@ -190,7 +205,7 @@ def test_failed_atomic_write_leaves_no_temp_file(folder: Path) -> None:
         write_file_atomic(folder / "status.json", b"new")
     folder.mkdir()
     (folder / "status.json").mkdir()
-    with pytest.raises(StoreError):
+    with pytest.raises(StoreError), limit_waiting(0):
         write_file_atomic(folder / "status.json", b"new")
     assert [path.name for path in folder.iterdir()] == ["status.json"]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
-from tests.machine import make_read_only, small_disk
+from tests.machine import make_read_only, needs_posix, small_disk
 from tests.swarm.store.samples import make_bytes, make_record, read_contents
 
 CHUNK_BYTES = 100_000
@@ -79,8 +78,11 @@ def test_full_disk_loses_nothing_and_retry_succeeds(disk: Path, call: Callable[[
         assert read_contents(store) == after
 
 
+@needs_posix("resource limits")
 @pytest.mark.parametrize("call", CALLS)
 def test_file_size_limit_loses_nothing(folder: Path, call: Callable[[Store, int], None]) -> None:
+    import resource
+
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     with Store.open(folder) as store:
         limit = 500_000 if call in (replace_records, add_records, set_value) else 50_000

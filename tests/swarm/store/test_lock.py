@@ -13,6 +13,7 @@ import pytest
 from spikemesh.errors import StoreError
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import find_unsafe_filesystem, is_locked, is_unused
+from tests.machine import needs_posix
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -24,6 +25,7 @@ MOUNTS = """\
 """
 
 
+@needs_posix("mounts")
 @pytest.mark.parametrize(
     ("device", "expected"),
     [((8, 1), None), ((0, 40), None), ((0, 41), "nfs"), ((0, 42), None), ((0, 43), "cifs"), ((0, 44), "fuse.sshfs")],

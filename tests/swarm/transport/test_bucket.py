@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import os
 import random
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket
+from spikemesh.run.config.parsing import normalize_bucket_url
+from spikemesh.utils.system.shared_folder import lift_length_limit
 from tests.hang import HANG_S
+from tests.machine import IS_WINDOWS, needs_posix
 from tests.s3_server import make_bucket, s3_server, use_s3
 
 NUMBERS = count()
@@ -80,15 +85,64 @@ def test_get_rejects_oversized_object(url: str) -> None:
         bucket.get("x", max_bytes=999)
 
 
-def test_get_rejects_pipes_and_folders(tmp_path: Path) -> None:
+@pytest.mark.parametrize("make", ["mkdir", pytest.param("mkfifo", marks=needs_posix("named pipes"))])
+def test_get_rejects_pipes_and_folders(tmp_path: Path, make: str) -> None:
+    getattr(os, make)(tmp_path / "x")
+    with pytest.raises(InvalidData, match="not a regular file"):
+        Bucket(str(tmp_path)).get("x", max_bytes=10)
+
+
+def assert_refused(bucket: Bucket, name: str) -> None:
+    for work in (
+        lambda: bucket.get(name, max_bytes=99),
+        lambda: bucket.read_range(name, 0, 99),
+        lambda: bucket.put(name, b"x"),
+        lambda: bucket.delete(name),
+    ):
+        with pytest.raises(TransportError):
+            work()
+
+
+def test_names_cannot_leave_their_folder(url: str) -> None:
+    """A sealer deletes names that it has found in a listing, so they are chosen by strangers."""
+    bucket = Bucket(url)
+    bucket.put("mine", b"precious")
+    bucket.put("x/console.v2", b"harmless")
+    for name in ("..", "../mine", "..\\mine", ".. /mine", "", "/mine", "C:", "C:mine", "a:b", "*", "CON", "nul.txt"):
+        assert_refused(bucket, f"x/{name}")
+        with pytest.raises(TransportError, match="the name is not allowed"):
+            bucket.list_page(f"x/{name}")
+    assert bucket.list_page("") == [("mine", 8), ("x", 0)]
+    assert bucket.list_page("x") == [("console.v2", 8)]
+
+
+def test_linked_folder_is_not_entered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bucket = Bucket(str(tmp_path))
-    os.mkfifo(tmp_path / "pipe")
-    (tmp_path / "folder").mkdir()
-    for name in ("pipe", "folder"):
-        with pytest.raises(InvalidData, match="not a regular file"):
-            bucket.get(name, max_bytes=10)
+    bucket.put("own/deep/mine", b"precious")
+    if IS_WINDOWS:
+        # Wine has no junctions, so an ordinary folder is reported as one.
+        bucket.put("link/deep/mine", b"precious")
+        junction = SimpleNamespace(st_mode=stat.S_IFDIR, st_reparse_tag=stat.IO_REPARSE_TAG_MOUNT_POINT)
+        lstat = os.lstat
+        monkeypatch.setattr(os, "lstat", lambda path, **_: junction if Path(path).name == "link" else lstat(path))
+    else:
+        (tmp_path / "link").symlink_to(tmp_path / "own")
+    assert_refused(bucket, "link/deep/mine")
+    assert bucket.list_page("link") == bucket.list_page("link/deep") == []
+    assert (tmp_path / "link/deep/mine").read_bytes() == b"precious"
 
 
+def test_folder_takes_any_absolute_path_and_long_names(tmp_path: Path) -> None:
+    """On Windows, the path starts with a drive, which looks like a URL's scheme. The whole exceeds 260 characters."""
+    root = tmp_path / "Zoë Ω"
+    name = "/".join(letter * 100 for letter in "abc")
+    Bucket(normalize_bucket_url(root)).put(name, b"\r\n\x1a\n")
+    for url in (str(root), root.as_posix(), f"file://{root.as_posix()}"):
+        assert Bucket(normalize_bucket_url(url)).get(name, max_bytes=9) == b"\r\n\x1a\n"
+    assert lift_length_limit(r"\\server\share\x") == r"\\?\UNC\server\share\x"
+
+
+@needs_posix("symbolic links")
 def test_symlinks_are_not_followed(tmp_path: Path) -> None:
     """Another user of the shared folder has replaced a subfolder and an object with symbolic links."""
     own = tmp_path / "own"

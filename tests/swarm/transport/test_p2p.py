@@ -18,6 +18,7 @@ from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.p2p import P2PTransport
+from tests.machine import needs_posix
 from tests.hang import HANG_S
 
 pytestmark = pytest.mark.long
@@ -112,6 +113,7 @@ def test_requests_alternate_between_nodes_with_same_key(p2p_world, run):
     run(p2p_world, scenario)
 
 
+@needs_posix("signals")
 def test_stopped_peer_is_detected_before_timeout(p2p_world, run, spawn):
     async def scenario(world):
         a = await world.start_node(dial_timeout_s=DIAL_S)
@@ -307,7 +309,7 @@ def test_works_outside_main_thread(p2p_world, run):
 def test_process_exits_promptly_without_warnings(ending):
     """This must also hold if the program never closes the transport or is interrupted during a request."""
     code = f"""
-import asyncio, os, signal, sys
+import asyncio, os, signal, sys, threading
 from spikemesh.swarm.transport.p2p import P2PTransport
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits an ignored SIGINT.
 async def main():
@@ -322,7 +324,9 @@ async def main():
     asked = asyncio.ensure_future(a.request(b.address, b"hang", timeout_s=1e9, max_reply_bytes=9))
     while not b.statistics().num_requests_open: await asyncio.sleep(0.001)
     print("ready", flush=True)
-    if {ending!r} == "interrupt": await never.wait()
+    if {ending!r} == "interrupt":
+        threading.Thread(target=signal.raise_signal, args=[signal.SIGINT]).start()  # As Ctrl-C does on Windows.
+        await never.wait()
     if {ending!r} == "close":
         asked.cancel()
         await asyncio.gather(a.close(), b.close())
@@ -335,9 +339,7 @@ except KeyboardInterrupt:
         [sys.executable, "-X", "dev", "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, env={**os.environ}
     )
     try:
-        assert process.stdout.readline() == b"ready\n"
-        if ending == "interrupt":
-            process.send_signal(signal.SIGINT)
+        assert process.stdout.readline().strip() == b"ready"
         _, errors = process.communicate(timeout=HANG_S)  # Shorter than the pending request's timeout.
         assert errors == b""
         assert process.returncode == 0

@@ -216,14 +216,14 @@ class AttachedNode:
 
     def after_step(self) -> None:
         round_length = self.learner.round_length
-        round_length.end_step(time.monotonic())
+        round_length.end_step(time.perf_counter())
         self._hook.count_step(self._step_log.take_report())
         self._sync()
-        end_s = time.monotonic() + MAX_WAIT_S
-        self._wait_while(lambda: self._is_too_far_ahead() and time.monotonic() < end_s, POLL_S)
+        end_s = time.perf_counter() + MAX_WAIT_S
+        self._wait_while(lambda: self._is_too_far_ahead() and time.perf_counter() < end_s, POLL_S)
         if self._settings.workers > 1:
             self._wait_for_slower_workers()
-        round_length.start_step(time.monotonic())
+        round_length.start_step(time.perf_counter())
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
             reason = self._thread.ended.exception() or "it has reached its time limit"
@@ -232,10 +232,10 @@ class AttachedNode:
 
     def _wait_for_slower_workers(self) -> None:
         while self._is_running() and self._pacer.must_wait(self.learner.step):
-            start_s = time.monotonic()
+            start_s = time.perf_counter()
             time.sleep(IDLE_POLL_S)
             self._sync()
-            self._pacer.record_wait(self.learner.step, time.monotonic() - start_s)
+            self._pacer.record_wait(self.learner.step, time.perf_counter() - start_s)
 
     def close(self, ending: Ending) -> AttachedNode:
         """Publish the last round, stop the node and load the merged weights. See `Swarm.close`."""
@@ -292,7 +292,7 @@ class AttachedNode:
     def _publish_last_round(self, timeout_s: float) -> bool:
         """Return whether all training has been published, or was discarded by a rollback or the self-check."""
         self.learner.is_finishing = True
-        end_s = time.monotonic() + timeout_s
+        end_s = time.perf_counter() + timeout_s
 
         def is_flushed() -> bool:
             is_publishing = self._hook.job is not None
@@ -301,7 +301,7 @@ class AttachedNode:
             return not (is_publishing or has_unpublished_steps or was_cut_short)
 
         def has_timed_out() -> bool:
-            return self._service.worker.rounds.is_blocked and time.monotonic() > end_s
+            return self._service.worker.rounds.is_blocked and time.perf_counter() > end_s
 
         self._sync()
         self._wait_while(lambda: not (is_flushed() or has_timed_out()))
@@ -311,13 +311,13 @@ class AttachedNode:
         """Wait up to `exit_timeout_s` until this worker's updates are delivered, and maybe until the others finish."""
         delivery = self._thread.submit(self._service.session.node.finish_training(wait_for_others=wait_for_others))
         timeout_s = self._settings.exit_timeout_s
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
 
         def has_failed() -> bool:
             return wait_for_others and self._evaluation_error is not None
 
         def wait_until(end_s: float) -> None:
-            self._wait_while(lambda: not (delivery.done() or has_failed()) and time.monotonic() < end_s)
+            self._wait_while(lambda: not (delivery.done() or has_failed()) and time.perf_counter() < end_s)
 
         wait_until(start_s + min(timeout_s, QUIET_EXIT_S))
         if not (delivery.done() or has_failed()) and timeout_s > QUIET_EXIT_S:

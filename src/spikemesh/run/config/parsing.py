@@ -179,7 +179,8 @@ def normalize_bucket_url(location: str | Path) -> str:
     """Return a URL unchanged and make a local path absolute. Reject a mistyped URL, which would become a folder."""
     text = os.fspath(location)
     is_empty = not text.strip() or text.endswith("://")
-    is_mistyped = "://" not in text and _MISTYPED_URL.match(text)  # For example, s3:/name or s3//name.
+    # For example, s3:/name or s3//name. On Windows, C:/name is a path.
+    is_mistyped = "://" not in text and _MISTYPED_URL.match(text) and not Path(text).drive
     if is_empty or is_mistyped:
         shown = "" if set("@?") & set(text) else f", got {text!r:.80}"  # It may contain credentials.
         raise ValueError(f"expected a bucket as a URL such as s3://name/folder, or as a path such as ./shared{shown}")

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.notices import Notice
+from spikemesh.utils.files.os_errors import skip_if_in_use
 from spikemesh.utils.system.files import rename
 
 LOG_NAME = "events.jsonl"
@@ -22,7 +23,8 @@ def log_event(folder: Path, event: Notice, max_bytes: int = MAX_LOG_BYTES) -> No
     path = folder / LOG_NAME
     with contextlib.suppress(OSError, UnicodeError):
         if path.exists() and path.stat().st_size >= max_bytes:
-            rename(path, folder / ROTATED_LOG_NAME)
+            with skip_if_in_use(wait_s=0):
+                rename(path, folder / ROTATED_LOG_NAME)
         with path.open("ab") as file:
             file.write(encode_event(event))
 

@@ -29,6 +29,7 @@ from spikemesh.run.monitor.metrics_log import MetricsLogWriter
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import skip_if_in_use
 
 SAMPLE_PERIOD_S = 1.0
 MEMBERS_PERIOD_S = 2.0
@@ -77,7 +78,7 @@ class Recorder:
 
     def _save_statistics(self) -> None:
         stats = self._get_statistics()
-        with self._logging_errors("the metrics log"):
+        with self._logging_errors("the metrics log"), skip_if_in_use():
             self._metrics_log.append(stats, self._agreement.sample())
         if self._tensorboard is not None:
             with self._logging_errors("the TensorBoard log"):

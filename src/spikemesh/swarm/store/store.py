@@ -21,10 +21,13 @@ from spikemesh.swarm.store.index import DiskKeyTable
 from spikemesh.utils.files.atomic import make_folder, move_into, remove_temp_files
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system.files import sync_path
+from spikemesh.utils.system.files import get_max_path_chars, sync_path
 
 CORRUPT_FOLDER_NAME = "corrupt"
 """The subfolder to which damaged files are moved. Nothing reads or deletes them."""
+
+MAX_INNER_PATH_CHARS = 120
+"""How much longer than the folder's path that of a file in it can be. The longest is a temporary blob being deleted."""
 
 
 class Store:
@@ -67,6 +70,7 @@ class Store:
             StoreCorrupt: If the database is damaged, unless `repair` is set.
             StoreError: If the store cannot be used. Also if `create` is false and the store does not exist.
         """
+        _check_path_length(folder)
         path = folder / FILE_NAME
         with os_errors("opening", folder):
             if not create and not path.is_file():
@@ -130,6 +134,16 @@ class Store:
         """Store `value` under `key`, replacing any previous value."""
         with self._database.transaction("setting a value in") as connection:
             _set_value(connection, key, value)
+
+
+def _check_path_length(folder: Path) -> None:
+    """Refuse a folder in which the first blob would fail with a misleading "path not found"."""
+    limit = get_max_path_chars()
+    if limit is not None and len(str(folder.absolute())) + MAX_INNER_PATH_CHARS > limit:
+        raise StoreError(
+            f"The path of {folder.absolute()} is too long for Windows. Choose a folder whose path has at most "
+            f"{limit - MAX_INNER_PATH_CHARS} characters, or turn on LongPathsEnabled in the registry."
+        )
 
 
 def _open_or_replace(path: Path) -> Database:

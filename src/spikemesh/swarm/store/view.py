@@ -23,6 +23,7 @@ import contextlib
 import shutil
 import sqlite3
 import tempfile
+import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -30,7 +31,7 @@ from typing import BinaryIO
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store.database import FILE_NAME, OPEN_DATABASES, check_format, read_records, read_value
 from spikemesh.utils.files.os_errors import os_errors, sqlite_errors
-from spikemesh.utils.system.files import open_reader
+from spikemesh.utils.system.files import open_reader, read_at
 from spikemesh.utils.system.folders import get_temp_folder
 from spikemesh.utils.units import quote_path
 
@@ -41,6 +42,10 @@ FRAME_HEADER_BYTES = 24
 WAL_PAGE_SIZE = slice(8, 12)
 WAL_SALT = slice(16, 24)
 FRAME_SALT = slice(8, 16)
+
+LOCK_BYTES = slice(1 << 30, (1 << 30) + 512)
+"""The range of the main file that SQLite locks. It holds no data, and Windows refuses to read it."""
+COPY_BYTES = 1 << 20
 
 
 class StoreView:
@@ -124,11 +129,21 @@ def _open_copy(path: Path) -> Iterator[sqlite3.Connection]:
 def _copy_database(path: Path, copy: Path) -> None:
     """Copy the main file, and then the WAL. Raise `StoreBusy` if the WAL was started over or deleted meanwhile."""
     header = _read_wal_header(path)
-    shutil.copyfile(path, copy)
+    _copy_main_file(path, copy)
     with contextlib.suppress(FileNotFoundError), open_reader(_wal_path(path)) as wal, _wal_path(copy).open("wb") as out:
         out.writelines(_iter_current_wal(wal))
     if header is None or _read_wal_header(path) != header:
         raise _changed_error(path)
+
+
+def _copy_main_file(path: Path, copy: Path) -> None:
+    with open_reader(path) as file, copy.open("wb") as out:
+        offset = 0
+        while piece := read_at(file.fileno(), offset, COPY_BYTES):
+            out.write(piece)
+            offset += len(piece)
+            if offset == LOCK_BYTES.start:
+                offset = out.seek(LOCK_BYTES.stop)
 
 
 def _iter_current_wal(wal: BinaryIO) -> Iterator[bytes]:
@@ -160,7 +175,9 @@ def _wal_path(path: Path) -> Path:
 
 
 def _connect(path: Path, option: str) -> sqlite3.Connection:
-    connection = sqlite3.connect(f"{path.absolute().as_uri()}?{option}", uri=True, isolation_level=None)
+    # `Path.as_uri` would turn the server of a Windows share into a host, which SQLite rejects.
+    quoted_path = urllib.parse.quote(bytes(path), safe="")
+    connection = sqlite3.connect(f"file:{quoted_path}?{option}", uri=True, isolation_level=None)
     connection.text_factory = bytes  # Damage can turn a BLOB into TEXT that is not valid UTF-8.
     return connection
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import heapq
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -25,13 +26,22 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from spikemesh.errors import InvalidData, TransportError, first_expected_error
 from spikemesh.swarm.transport.folder import FolderStore, is_object_name
-from spikemesh.utils.system.files import HAS_FOLDER_DESCRIPTORS
 
 MAX_URL_CHARS = 512
 MAX_PAGE_SIZE = 1000
 """The maximum number of names in one page of a listing, which is also the limit of S3."""
 UPLOAD_PART_BYTES = 16 << 20
 """A larger object is uploaded in parts, so that it is never copied into memory as a whole."""
+
+# A part of a name that some system would not take literally. Such a name can come from the listing of a hostile bucket.
+_UNSAFE_PART = re.compile(
+    r"""
+    (.*[.\ ])?                                              # Nothing, "..", or an ending that Windows drops.
+    | .*[\\:*?"<>|\x00-\x1f].*                              # A separator, drive, stream or wildcard.
+    | (CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|COM.|LPT.)\ *(\..*)?  # A device.
+    """,
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
 
 
 class Bucket:
@@ -66,7 +76,7 @@ class Bucket:
                 f"the bucket {url} would be another folder whenever the node starts in another directory. Pass the "
                 "folder as a plain path, such as ./shared."
             )
-        is_local = isinstance(file_system, LocalFileSystem) and HAS_FOLDER_DESCRIPTORS
+        is_local = isinstance(file_system, LocalFileSystem)
         self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 
     def __str__(self) -> str:
@@ -79,6 +89,8 @@ class Bucket:
         folder gives an empty list. On some stores, a new object is listed only after a delay.
         """
         with self._translate_errors(f"list {folder} in"):
+            if folder:
+                _check_name(folder)
             try:
                 return list(self._store.list_page(folder, after, min(limit, MAX_PAGE_SIZE)))
             except FileNotFoundError:
@@ -92,7 +104,7 @@ class Bucket:
         """
         with self._translate_errors(f"read {name} from"):
             try:
-                data = self._store.get(name, 0, max_bytes + 1)
+                data = self._store.get(_check_name(name), 0, max_bytes + 1)
             except FileNotFoundError:
                 return None
         if len(data) > max_bytes:
@@ -102,18 +114,18 @@ class Bucket:
     def read_range(self, name: str, offset: int, length: int) -> bytes:
         """Return up to `length` bytes of the object from `offset` on, or no bytes if it does not exist."""
         with self._translate_errors(f"read {name} from"), contextlib.suppress(FileNotFoundError):
-            return self._store.get(name, offset, length)
+            return self._store.get(_check_name(name), offset, length)
         return b""
 
     def put(self, name: str, data: bytes | memoryview) -> None:
         """Write an object. On stores without atomic writes, readers may briefly see a partial object."""
         with self._translate_errors(f"write {name} to"):
-            self._store.put(name, data)
+            self._store.put(_check_name(name), data)
 
     def delete(self, name: str) -> None:
         """Delete an object if it exists."""
         with self._translate_errors(f"delete {name} from"), contextlib.suppress(FileNotFoundError):
-            self._store.delete(name)
+            self._store.delete(_check_name(name))
 
     @contextmanager
     def _translate_errors(self, action: str) -> Iterator[None]:
@@ -129,6 +141,13 @@ class Bucket:
                 f"could not {action} {self}: {type(error).__name__} {error!s:.200}. Check the URL, the credentials and "
                 "the network."
             ) from error
+
+
+def _check_name(name: str) -> str:
+    """Return `name`. Raise `ValueError` if it could lead out of its folder, on this system or on the store's."""
+    if any(map(_UNSAFE_PART.fullmatch, name.split("/"))):
+        raise ValueError("the name is not allowed")
+    return name
 
 
 class _FsspecStore:

@@ -1,9 +1,8 @@
 """An object store in a shared folder, which `Bucket` uses when nodes exchange updates through a local path.
 
-Untrusted users may have write access to the folder, and could replace a file or subfolder with a symbolic link. Every
-path component is therefore opened relative to its parent's file descriptor, without following links, so nothing outside
-the folder is read, written or deleted. This requires POSIX `dir_fd` support. An object's name is its path under the
-root, with slashes.
+Untrusted users may have write access to the folder, and could replace a file or subfolder with a link. Links are not
+followed, so nothing outside the folder is read, written or deleted. An object's name is its path under the root, with
+slashes. `Bucket` has checked it.
 """
 
 from __future__ import annotations
@@ -12,16 +11,15 @@ import contextlib
 import errno
 import heapq
 import os
-import secrets
-import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from spikemesh.errors import InvalidData
-from spikemesh.utils.system.files import FOLDER_ONLY, NO_FOLLOW, NO_WAIT, TEMP_SUFFIX
+from spikemesh.utils.system.files import TEMP_SUFFIX, limit_waiting, temp_path
+from spikemesh.utils.system.shared_folder import SharedFolder, open_shared_folder
 
-SUBFOLDER_FLAGS = os.O_RDONLY | FOLDER_ONLY | NO_FOLLOW
+MAX_WAIT_S = 1.0
+"""How long to wait for a file that another user has open on Windows. A hostile one might never close it."""
 
 
 def is_object_name(name: str) -> bool:
@@ -33,7 +31,7 @@ class FolderStore:
     """Objects stored as files under `root`, which may itself be a symbolic link. The methods raise `OSError`."""
 
     def __init__(self, root: str) -> None:
-        self._root = root
+        self._root = Path(root)
 
     def list_page(self, folder: str, after: str, limit: int) -> Iterator[tuple[str, int]]:
         """Yield `(name, size in bytes)` for the first `limit` entries of `folder` whose names sort after `after`.
@@ -41,15 +39,12 @@ class FolderStore:
         Yield nothing if `folder` is a file or a symbolic link.
         """
         try:
-            with self._open_folder(folder) as dir_fd:
-                with os.scandir(dir_fd) as entries:
-                    names = (entry.name for entry in entries)
-                    page = heapq.nsmallest(limit, (name for name in names if name > after and is_object_name(name)))
-                for name in page:
-                    with contextlib.suppress(FileNotFoundError):  # It was deleted after the scan.
-                        info = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
-                        num_bytes = info.st_size if stat.S_ISREG(info.st_mode) else 0
-                        yield name, num_bytes
+            with self._open_folder(folder) as parent:
+                names = (name for name in parent.iter_names() if name > after and is_object_name(name))
+                for name in heapq.nsmallest(limit, names):
+                    # It may have been deleted after the scan. Windows denies access while that is under way.
+                    with contextlib.suppress(FileNotFoundError, PermissionError):
+                        yield name, parent.get_file_size(name) or 0
         except OSError as error:
             if error.errno not in (errno.ENOTDIR, errno.ELOOP):
                 raise
@@ -57,14 +52,11 @@ class FolderStore:
     def get(self, name: str, offset: int, length: int) -> bytes:
         """Return up to `length` bytes of an object. Raise `InvalidData` if it is not a readable file."""
         folder, _, file_name = name.rpartition("/")
-        with self._open_folder(folder) as dir_fd:
-            info = os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False)
-            if not stat.S_ISREG(info.st_mode):
-                # The file could be a named pipe, and opening a pipe would block until a writer appears.
+        with self._open_folder(folder) as parent:
+            if parent.get_file_size(file_name) is None:
                 raise InvalidData(f"{name} in {self._root} is not a regular file")
-            flags = os.O_RDONLY | NO_FOLLOW | NO_WAIT
             try:
-                with os.fdopen(os.open(file_name, flags, dir_fd=dir_fd), "rb") as file:
+                with os.fdopen(parent.open(file_name, os.O_RDONLY), "rb") as file:
                     file.seek(offset)
                     return file.read(length)
             except OSError as error:
@@ -76,41 +68,25 @@ class FolderStore:
     def put(self, name: str, data: bytes | memoryview) -> None:
         """Write an object atomically, through a temporary file."""
         folder, _, file_name = name.rpartition("/")
-        with self._open_folder(folder, create=True) as dir_fd:
-            temp_name = f"{file_name}.{secrets.token_hex(4)}{TEMP_SUFFIX}"
+        temp_name = temp_path(Path(file_name)).name
+        with self._open_folder(folder, create=True) as parent:
             try:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-                with os.fdopen(os.open(temp_name, flags, 0o666, dir_fd=dir_fd), "wb") as file:
+                with os.fdopen(parent.open(temp_name, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
                     file.write(data)
-                os.rename(temp_name, file_name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+                parent.rename(temp_name, file_name)
             except BaseException:
                 with contextlib.suppress(FileNotFoundError):
-                    os.unlink(temp_name, dir_fd=dir_fd)
+                    parent.remove(temp_name)
                 raise
 
     def delete(self, name: str) -> None:
         """Delete an object or an empty folder. An object store has no empty folders, which would clutter a listing."""
         folder, _, file_name = name.rpartition("/")
-        with self._open_folder(folder) as dir_fd:
-            if stat.S_ISDIR(os.stat(file_name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
-                os.rmdir(file_name, dir_fd=dir_fd)
-            else:
-                os.unlink(file_name, dir_fd=dir_fd)
+        with self._open_folder(folder) as parent:
+            parent.remove(file_name)
 
-    @contextmanager
-    def _open_folder(self, folder: str, *, create: bool = False) -> Iterator[int]:
-        """Yield a file descriptor for a folder under the root. With `create`, make missing folders first."""
-        if create:
-            Path(self._root).mkdir(parents=True, exist_ok=True)
-        dir_fd = os.open(self._root, os.O_RDONLY | FOLDER_ONLY)
-        try:
-            for part in filter(None, folder.split("/")):
-                if create:
-                    with contextlib.suppress(FileExistsError):
-                        os.mkdir(part, dir_fd=dir_fd)
-                child_fd = os.open(part, SUBFOLDER_FLAGS, dir_fd=dir_fd)
-                os.close(dir_fd)
-                dir_fd = child_fd
-            yield dir_fd
-        finally:
-            os.close(dir_fd)
+    @contextlib.contextmanager
+    def _open_folder(self, folder: str, *, create: bool = False) -> Iterator[SharedFolder]:
+        names = folder.split("/") if folder else []
+        with limit_waiting(MAX_WAIT_S), open_shared_folder(self._root, names, create=create) as opened:
+            yield opened

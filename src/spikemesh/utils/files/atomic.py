@@ -16,6 +16,7 @@ from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import (
     TEMP_SUFFIX,
     evict_from_cache,
+    limit_waiting,
     open_file,
     remove_file,
     rename,
@@ -192,12 +193,15 @@ def make_folder(folder: Path) -> None:
 def move_into(folder: Path, path: Path) -> None:
     """Move a file into `folder`, which is created if necessary. A file of the same name is replaced."""
     make_folder(folder)
-    rename(path, folder / path.name)
+    target = folder / path.name
+    if path.exists():
+        remove_file(target, missing_ok=True)  # It may be mapped. Windows can delete such a file, but cannot replace it.
+    rename(path, target)
 
 
 def remove_temp_files(folder: Path) -> None:
     """Remove all temporary files in `folder`. The caller must ensure that no other process is writing there."""
-    with os.scandir(folder) as entries:
+    with limit_waiting(0), os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(TEMP_SUFFIX) and entry.is_file(follow_symlinks=False):
                 discard(Path(entry.path))  # On Windows, a reader may still hold a file that was deleted.

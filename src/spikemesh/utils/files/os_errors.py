@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
-from spikemesh.utils.system.files import NO_SPACE_ERRNOS, may_be_in_use, open_file, sync_file, write_at
+from spikemesh.utils.system.files import NO_SPACE_ERRNOS, limit_waiting, may_be_in_use, open_file, sync_file, write_at
 from spikemesh.utils.units import quote_path
 
 PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
@@ -19,6 +19,7 @@ BAD_PATH_ERRNOS = frozenset(
     (errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENOTEMPTY, errno.ELOOP, errno.ENAMETOOLONG)
 )
 PROBE_BYTES = 64 * 1024
+BRIEF_WAIT_S = 0.02
 
 
 @contextlib.contextmanager
@@ -39,6 +40,21 @@ def sqlite_errors(action: str, path: Path) -> Iterator[None]:
         raise from_sqlite_error(error, action, path) from error
     except UnicodeDecodeError as error:  # SQLite's error message quotes a damaged schema that is not valid UTF-8.
         raise corruption_error(path, "its schema is not text") from error
+
+
+@contextlib.contextmanager
+def skip_if_in_use(wait_s: float = BRIEF_WAIT_S) -> Iterator[None]:
+    """Leave the block if another program keeps one of its files open for `wait_s`. That happens only on Windows.
+
+    Use it for a write that is repeated soon anyway, and must neither stall the event loop nor end the node.
+    """
+    try:
+        with limit_waiting(wait_s):
+            yield
+    except (OSError, StoreError) as error:
+        cause = error if isinstance(error, OSError) else error.__cause__
+        if not (isinstance(cause, OSError) and may_be_in_use(cause)):
+            raise
 
 
 def check_writable(path: Path) -> None:

@@ -9,6 +9,7 @@ Modules:
     paths: Reserved names, links, hidden files, and whether two names lead to one file.
     power: The battery, and keeping the machine awake.
     process: Cores, priority, clocks and signals.
+    shared_folder: Working in a folder where others may plant links.
     terminal: The standard streams, and quoting for the user's shell.
     linux, windows: The calls into these systems' libraries, for the modules above.
 """

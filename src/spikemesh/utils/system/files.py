@@ -12,6 +12,7 @@ import errno
 import io
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.utils.system.linux import find_libc_function, read_proc
@@ -31,11 +32,6 @@ NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 
 NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
 """A flag of `open_file` without which opening a named pipe would hang."""
-
-FOLDER_ONLY: int = getattr(os, "O_DIRECTORY", 0)
-
-HAS_FOLDER_DESCRIPTORS = os.open in os.supports_dir_fd
-"""Whether paths can be relative to an open folder (`dir_fd`). Windows lacks that."""
 
 # Constants from <fcntl.h> and <stdio.h> on Linux.
 _AT_FDCWD = -100
@@ -211,6 +207,15 @@ def remove_file(path: Path, *, missing_ok: bool = False) -> None:
             raise
 
 
+@contextlib.contextmanager
+def limit_waiting(wait_s: float) -> Iterator[None]:
+    """Let each call in the block wait at most this long for a file that is open elsewhere, which only Windows does."""
+    with contextlib.ExitStack() as stack:
+        if sys.platform == "win32":
+            stack.callback(windows.RETRY_S.reset, windows.RETRY_S.set(wait_s))
+        yield
+
+
 def may_be_in_use(error: OSError) -> bool:
     """Return whether the cause of `error` may be that another program has the file open."""
     return sys.platform == "win32" and error.winerror in windows.IN_USE_ERRORS
@@ -243,6 +248,13 @@ def unlock(fd: int) -> None:
         windows.unlock(fd)
     else:
         fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def get_max_path_chars() -> int | None:
+    """Return how long an absolute path may be, or None if the limit is too high to matter."""
+    if sys.platform == "win32" and not windows.are_long_paths_enabled():
+        return 259
+    return None
 
 
 def find_mount(folder: Path) -> tuple[str, list[str]]:

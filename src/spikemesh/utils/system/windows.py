@@ -16,7 +16,9 @@ import signal
 import sys
 import threading
 import time
+import winreg
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from ctypes import wintypes
 from functools import cache
 from pathlib import Path
@@ -28,7 +30,7 @@ assert sys.platform == "win32"  # mypy skips the rest when it checks another sys
 
 Result = TypeVar("Result")
 
-RETRY_S = 10.0
+RETRY_S = ContextVar("RETRY_S", default=10.0)
 """How long a call is repeated while another program has its file open."""
 
 CLOSE_WAIT_S = 4.5
@@ -87,13 +89,13 @@ def _get_handle(fd: int) -> wintypes.HANDLE:
 
 def retry_while_in_use(action: Callable[[], Result]) -> Result:
     """Return `action()`. Repeat it for up to `RETRY_S` while it fails because a file is open elsewhere."""
-    deadline_s = time.monotonic() + RETRY_S
+    deadline_s = time.monotonic() + RETRY_S.get()
     wait_s = 0.001
     while True:
         try:
             return action()
         except OSError as error:
-            if error.winerror not in IN_USE_ERRORS or time.monotonic() > deadline_s:
+            if error.winerror not in IN_USE_ERRORS or time.monotonic() >= deadline_s:
                 raise
         time.sleep(wait_s)
         wait_s = min(2 * wait_s, 0.1)
@@ -188,6 +190,14 @@ def remove_file(path: Path, hidden_path: Path) -> None:
     # `DeleteFile` refuses a mapped file, but this way of deleting does not. The last flag admits a link to a folder.
     options = FILE_FLAG_DELETE_ON_CLOSE | FILE_FLAG_OPEN_REPARSE_POINT | FILE_FLAG_BACKUP_SEMANTICS
     os.close(retry_while_in_use(lambda: _create_file(hidden_path, DELETE, OPEN_EXISTING, options)))
+
+
+def are_long_paths_enabled() -> bool:
+    name = r"SYSTEM\CurrentControlSet\Control\FileSystem"
+    with contextlib.suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, name) as key:
+        value, _ = winreg.QueryValueEx(key, "LongPathsEnabled")
+        return bool(value)
+    return False
 
 
 def _get_lock_range() -> tuple[object, ...]:

@@ -134,7 +134,8 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
         try:
             probe.bind((requested.host, port))
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:
+            is_reserved = error.errno == errno.EACCES and port > 1023  # Windows sets some ports aside, as for Hyper-V.
+            if error.errno != errno.EADDRINUSE and not is_reserved:
                 hint = "Set --bind to an address of this machine, such as 0.0.0.0:0. A fixed port must be above 1023."
                 return problem("socket", TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"), hint)
         else:

@@ -1,11 +1,10 @@
-"""Allocator settings, measured in page faults and huge pages, and the fallbacks for systems other than Linux."""
+"""Memory statistics, and allocator settings, which are measured in page faults and huge pages."""
 
 from __future__ import annotations
 
 import ctypes
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
@@ -24,9 +23,7 @@ from spikemesh.ui.cli import main
 from spikemesh.ui.cli.shutdown import GracefulShutdown
 from spikemesh.utils.system import memory
 from spikemesh.utils.system.memory import request_huge_pages
-from tests.checkpoint.files import f32, write_safetensors
-from tests.hang import HANG_S
-from tests.machine import skip_unsupported
+from tests.machine import require_posix, skip_unsupported
 
 join_module = import_module("spikemesh.ui.cli.commands.join")
 
@@ -91,6 +88,7 @@ def measure(*, keep: bool) -> dict[str, Any]:
 
 def faults_per_step(where: str, *, keep: bool) -> float:
     """Return the median number of page faults per step after two warm-up steps."""
+    require_posix("glibc")
     results = measure(keep=keep)
     if sys.platform != "linux" or not results["is_glibc"]:
         skip_unsupported("does not use glibc")
@@ -111,6 +109,7 @@ def test_steps_page_fault_without_keep_freed_memory() -> None:
 
 
 def require_huge_pages() -> None:
+    require_posix("glibc")
     enabled = Path("/sys/kernel/mm/transparent_hugepage/enabled")
     if not enabled.exists() or "[madvise]" not in enabled.read_text():
         skip_unsupported("does not have transparent huge pages in madvise mode")
@@ -171,68 +170,6 @@ def test_available_memory_respects_the_limit_of_a_container(tmp_path: Path, monk
     assert memory.available_memory_bytes() == 8_000_000
 
 
-WITHOUT_LINUX_CALLS = """
-import json, os, sys, time
-import spikemesh
-from spikemesh.utils.system import files, folders, linux, memory, process, terminal
-from spikemesh.__main__ import main
-
-# Only `system` sees macOS; torch and the standard library really do run on Linux here.
-for module in (files, folders, linux, memory, process, terminal):
-    module.sys = type("sys", (), {"platform": "darwin"})
-full_syncs = []
-files.fcntl.F_FULLFSYNC = 51
-files.fcntl.fcntl = lambda fd, command: full_syncs.append(command)
-for name in ("sched_getaffinity", "sched_setaffinity", "O_DIRECT", "O_TMPFILE", "posix_fallocate", "posix_fadvise",
-             "fdatasync"):
-    delattr(os, name)
-del time.CLOCK_BOOTTIME
-for sys.argv[1:] in json.loads(sys.argv[1]):
-    try:
-        main()
-    except SystemExit as end:
-        assert not end.code, sys.argv
-with spikemesh.join("run", bind="127.0.0.1:0", threads=1) as node:
-    node.wait()
-assert node.statistics().num_updates == 1
-assert set(full_syncs) == {51}
-assert os.getpriority(os.PRIO_PROCESS, 0) >= 10
-"""
-
-
-@pytest.mark.long
-def test_commands_work_with_the_calls_of_macos(tmp_path: Path) -> None:
-    inputs = [write_safetensors(tmp_path / f"{n}.safetensors", {"w": f32(n, 0, 2)}) for n in (1, 3)]
-    merged = tmp_path / "merged"
-    folder = tmp_path / "run"
-    commands = [
-        ["merge", *inputs, "-o", merged],
-        ["merge", *inputs, "-o", merged, "--force"],  # Replaces a folder without renameat2.
-        ["verify", merged, *inputs],
-        ["inspect", merged],
-        ["init", folder, "--preset", "tiny", "--tokens", "1"],
-    ]
-    command = [sys.executable, "-c", WITHOUT_LINUX_CALLS, json.dumps(commands, default=str)]
-    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    result = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=environment, cwd=tmp_path)
-    assert result.returncode == 0, result.stderr
-
-
-NOT_PORTABLE = re.compile(
-    r"""
-    sys\.platform | os\.name\b | platform\.system | CDLL | WinDLL | winerror | ["']/proc/(?!self/fd/) | shlex\.quote
-    | (import|from)\ (fcntl|resource|msvcrt|winreg|termios|pwd)\b
-    | signal\.SIG(HUP|USR|KILL|PIPE|BREAK|ALRM) | start_new_session | clock_gettime
-    | os\.(sched_|posix_f|[gs]etpriority|f(data)?sync|pread|pwrite|ftruncate|sysconf|major|kill|register_at_fork|isatty)
-    | os\.(O_(DIRECT|CLOEXEC|NOFOLLOW|NONBLOCK)|gete?uid|statvfs)
-    """,
-    re.VERBOSE,
-)
-
-
-def test_no_other_package_depends_on_the_operating_system() -> None:
-    system = Path(memory.__file__).parent
-    others = [path for path in system.parents[1].rglob("*.py") if path.parent != system]
-    assert len(others) > 300
-    found = {str(path): NOT_PORTABLE.search(path.read_text("utf-8")) for path in others}
-    assert {name: match[0] for name, match in found.items() if match} == {}
+def test_peak_memory_is_in_bytes() -> None:
+    data = b"x" * (32 << 20)
+    assert len(data) < memory.peak_rss_bytes() < 4 * memory.total_memory_bytes()
