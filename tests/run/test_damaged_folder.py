@@ -177,6 +177,20 @@ def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
     assert not [event for event in training.events if event.code == Code.FILE_DAMAGED]
 
 
+def test_node_outlasts_a_viewer_that_holds_its_status(tmp_path: Path) -> None:
+    """Windows cannot replace a file while an ordinary program has it open."""
+    folder = create_fake_run(tmp_path / "node")
+
+    async def view() -> None:
+        async with start_node(folder.path, FakeTraining(1), OPTIONS) as session:
+            session.write_status(None, wait_s=HANG_S)
+            with folder.status_path.open("rb"):
+                session.write_status(None)
+            assert session.write_status(None, wait_s=HANG_S).time_s == folder.read_statistics().time_s
+
+    asyncio.run(view())
+
+
 def test_unfinished_files_of_a_killed_node_are_deleted(image: Image, tmp_path: Path) -> None:
     folder = RunFolder(shutil.copytree(image.path, tmp_path / "node"))
     state_path = next((folder.path / "optimizer").iterdir())

@@ -21,6 +21,14 @@ def test_event_log_rotates_and_keeps_newest_events(tmp_path: Path) -> None:
     assert all(line["event"] == Code.PEER_DIVERGED and line["time"].endswith("+00:00") for line in entries)
 
 
+def test_event_log_loses_nothing_while_a_viewer_keeps_it_from_rotating(tmp_path: Path) -> None:
+    event = Notice.info(Code.PEER_LOST, "lost")
+    log_event(tmp_path, event)
+    with (tmp_path / "events.jsonl").open("rb"):
+        log_event(tmp_path, event, max_bytes=1)
+    assert sum(len(path.read_bytes().splitlines()) for path in tmp_path.iterdir()) == 2
+
+
 def test_event_log_ignores_write_errors(tmp_path: Path) -> None:
     log_event(tmp_path / "gone", Notice.info(Code.PEER_LOST, "lost"))
     (tmp_path / "events.jsonl").mkdir()

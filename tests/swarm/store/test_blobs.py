@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from tests.support.permissions import is_private
-from spikemesh.utils.system.files import limit_waiting, temp_path
 from spikemesh.errors import BlobMissing, StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store import Store, blobs, get_blob_path
 from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.system.files import limit_waiting, temp_path
+from tests.support.permissions import is_private
 
 DATA = b"some delta"
 HASH = blake3(DATA).digest()

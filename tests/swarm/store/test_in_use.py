@@ -77,9 +77,7 @@ def test_mapped_blobs_are_deleted_repaired_and_set_aside(store: Store, mapper: s
     assert [file.read_bytes() == DATA[::-1] for file in (store.folder / "corrupt").iterdir()] == [True]
 
 
-def test_copy_skips_the_bytes_that_sqlite_locks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_copy_skips_the_bytes_that_sqlite_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Wine would allow the read, and a database of 1 GiB is too slow to make, so both are imitated."""
     assert view.LOCK_BYTES.start % view.COPY_BYTES == 0
     locked = slice(2 * view.COPY_BYTES, 2 * view.COPY_BYTES + 512)

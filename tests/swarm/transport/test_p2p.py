@@ -18,8 +18,8 @@ from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.machine import needs_posix
 from tests.hang import HANG_S
+from tests.machine import needs_posix
 
 pytestmark = pytest.mark.long
 

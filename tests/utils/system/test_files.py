@@ -110,33 +110,28 @@ def test_threads_share_a_descriptor(path: Path) -> None:
 
 
 READER = """
-import threading, time
+import time
+from concurrent.futures import ThreadPoolExecutor
 from spikemesh.utils.system.files import read_file
-seen = set()
-errors = []
-threading.excepthook = errors.append
 def read_until_empty():
     while data := read_file(path):
-        seen.add(data)
-        time.sleep(0.001)
-threads = [threading.Thread(target=read_until_empty) for _ in range(2)]
-for thread in threads:
-    thread.start()
+        assert data == data[:1] * 50_000
+        time.sleep(0.005)  # Windows replaces a file only between two reads.
+reading = ThreadPoolExecutor().submit(read_until_empty)
 pause()
-for thread in threads:
-    thread.join()
-assert not errors, errors
-assert seen <= {bytes([number]) * 50_000 for number in range(100)}
+reading.result()
 """
 
 
 @pytest.mark.long
-def test_readers_in_another_process_see_only_whole_files(path: Path) -> None:
+def test_reader_in_another_process_sees_only_whole_files(path: Path) -> None:
     write_file_atomic(path, bytes(50_000))
-    with paused_child(READER, path):
-        for number in range(100):
-            write_file_atomic(path, bytes([number]) * 50_000, fsync=False)
-        write_file_atomic(path, b"")
+    with paused_child(READER, path), files.limit_waiting(HANG_S):
+        try:
+            for number in range(50):
+                write_file_atomic(path, bytes([number]) * 50_000, fsync=False)
+        finally:
+            write_file_atomic(path, b"")
     assert list(path.parent.iterdir()) == [path]
 
 

@@ -9,20 +9,7 @@ import sys
 from spikemesh.utils.system.terminal import quote_argument
 from tests.hang import HANG_S
 
-ARGUMENTS = [
-    "plain",
-    "",
-    "a b",
-    "Zoë Ω",
-    "C:\\runs\\a",
-    "C:\\my runs\\",
-    "it's",
-    "a&b",
-    "(x86)",
-    "a^b",
-    "a;b,c=d",
-    "5%",
-]
+ARGUMENTS = ["x", "", "a b", "Zoë Ω", "C:\\runs\\a", "C:\\my runs\\", "it's", "a&b", "(x86)", "a^b", "a;b,c=d", "5%"]
 
 
 def test_quoted_arguments_reach_a_program_unchanged() -> None:

@@ -36,9 +36,9 @@ UPLOAD_PART_BYTES = 16 << 20
 # A part of a name that some system would not take literally. Such a name can come from the listing of a hostile bucket.
 _UNSAFE_PART = re.compile(
     r"""
-    (.*[.\ ])?                                              # Nothing, "..", or an ending that Windows drops.
-    | .*[\\:*?"<>|\x00-\x1f].*                              # A separator, drive, stream or wildcard.
-    | (CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|COM.|LPT.)\ *(\..*)?  # A device.
+    (.*[.\ ])?                                                # Nothing, "..", or an ending that Windows drops.
+    | .*[\\:\0].*                                             # A separator, a drive, a stream, or a C string's end.
+    | (CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|COM\d|LPT\d)(\..*)?   # A device.
     """,
     re.VERBOSE | re.IGNORECASE | re.DOTALL,
 )
