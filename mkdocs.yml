@@ -122,6 +122,7 @@ nav:
           - design/datasets.md
           - design/bucket.md
           - design/gpu-estimate.md
+          - design/installer.md
           - design/limits.md
   - Results:
       - benchmarks/index.md
