@@ -41,6 +41,10 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_threa
 os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")
 atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors=True)
 
+# Nor must the folder of a node that joins without naming one.
+os.environ["SPIKEMESH_NODES"] = tempfile.mkdtemp(prefix="spikemesh-nodes-")
+atexit.register(shutil.rmtree, os.environ["SPIKEMESH_NODES"], ignore_errors=True)
+
 # No test may contact the public relays. The processes that a test starts inherit this.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
 

@@ -181,7 +181,8 @@ def join(
 
     Args:
         run: A ticket, or a run that you created or joined before (its `Run` or its folder).
-        folder: The folder for the node when `run` is a ticket. The default is `runs/` plus the start of the run's ID.
+        folder: The folder for the node when `run` is a ticket. The default is in your data folder, as for
+            `spikemesh join`.
         data: Your own dataset to train on, in any form that `create` takes. The default is the run's dataset. A run
             that was created from local files has none.
         column: The column of a table in `data` that holds the text or the chat turns. The default is `"text"`.

@@ -122,6 +122,7 @@ class Code(StrEnum):
     RUN_REOPENED = auto()
 
     # Events of checking this machine before a node starts
+    USAGE_ESTIMATED = auto()
     DISK_TOO_SMALL = auto()
     DISK_TOO_SMALL_FOR_SWARM = auto()
     MEMORY_TOO_SMALL = auto()

@@ -34,10 +34,9 @@ from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.validation import SCORING_BYTES_PER_PARAMETER
 from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
+from spikemesh.run.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
-
-DAY_S = 86_400
 
 PASS_S_PER_PARAMETER = 25e-9
 MERGE_S_PER_VALUE = 10e-9
@@ -282,9 +281,14 @@ def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
     if scenario.bytes_per_token is not None:
         return Input("token size", scenario.bytes_per_token, "bytes", "measured", "as given")
     vocab_size = preset.model.vocab_size
-    known_sizes = np.log([*PROSE_BYTES_PER_TOKEN])
-    bytes_per_token = float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
+    bytes_per_token = estimate_bytes_per_token(vocab_size)
     return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")
+
+
+def estimate_bytes_per_token(vocab_size: int) -> float:
+    """Estimate the mean size of a token in English prose."""
+    known_sizes = np.log([*PROSE_BYTES_PER_TOKEN])
+    return float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
 
 
 def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:

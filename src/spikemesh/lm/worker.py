@@ -38,6 +38,7 @@ from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
+from spikemesh.run.usage import TrainingUsage
 from spikemesh.swarm.clock import make_low_priority_thread
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
@@ -70,6 +71,8 @@ class TrainingSetup:
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
     state_bytes: int = 0
     """The size of one saved training state, once `plan_device` has estimated it."""
+    usage: TrainingUsage | None = None
+    """What the worker will use, once `plan_device` has estimated it."""
     ranks: Ranks | None = None
     """The processes of `torchrun` that share each batch with this one."""
     thread: Executor | None = None
@@ -144,6 +147,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     from spikemesh.lm.train import TrainConfig
     from spikemesh.lm.train.agreement import check_device
     from spikemesh.lm.train.device import select_device
+    from spikemesh.lm.usage import estimate_usage
 
     # A node that restarts with a new key has had a trainer before. That trainer and its learner refer to each other, so
     # only the garbage collector frees their weights.
@@ -159,7 +163,11 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
     thread.submit(check_device, model_config, train_config, plan).result()
     state_bytes = estimate_state_bytes(model_config.layout, train_config)
-    return replace(training, plan=plan, thread=thread, state_bytes=state_bytes)
+    usage = None
+    if training.dataset is not None:
+        listing = training.dataset.listing
+        usage = estimate_usage(model_config, train_config, plan, listing, num_threads=training.config.threads)
+    return replace(training, plan=plan, thread=thread, state_bytes=state_bytes, usage=usage)
 
 
 def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) -> DevicePlan:

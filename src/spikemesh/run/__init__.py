@@ -11,6 +11,8 @@ Creating and joining a run:
     node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
     capacity: Estimates a node's disk space and memory, and refuses a run that does not fit.
+    usage: Tells a volunteer what a new node will use.
+    stop: Asks a node in another process to stop.
 
 The model:
     model_functions: The functions through which a run evaluates, samples and loads its model.
@@ -22,6 +24,7 @@ Membership:
 
 A node's files and state:
     folder: Reads and writes the files in a node's folder.
+    default_folder: Where that folder is if the user names none.
     backups, damage: Keep second copies of its small files, and repair damage from them.
     restore: Older merged models that no message can delete.
     config: The node's saved options.

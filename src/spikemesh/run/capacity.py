@@ -197,11 +197,13 @@ class _UpdateSettings(msgspec.Struct, frozen=True):
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)] = 0.25
 
 
-def _read_update_settings(genesis: Genesis) -> _UpdateSettings:
+def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprint:
+    """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
     try:
-        return msgspec.convert(genesis.outer, _UpdateSettings)
+        settings = msgspec.convert(genesis.outer, _UpdateSettings)
     except msgspec.ValidationError as error:
         raise InvalidData(f"the run's config is invalid: {error}") from error
+    return Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
 
 
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:
@@ -215,8 +217,7 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
         StoreFull: The disk is too small.
         InsufficientMemory: The memory is too small even for a node that does not train.
     """
-    settings = _read_update_settings(genesis)
-    footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
+    footprint = read_footprint(genesis, state_bytes)
     num_updates = SHORT_RUN_UPDATES
     if genesis.budget_tokens is not None and genesis.round_tokens is not None:
         num_updates = math.ceil(genesis.budget_tokens / genesis.round_tokens)
@@ -232,7 +233,7 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
 
 def check_pooling(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
     """Return a warning if the disk of a public run's sealer could not also hold full batches of guests' updates."""
-    footprint = Footprint(genesis.num_coordinates, _read_update_settings(genesis).topk_fraction)
+    footprint = read_footprint(genesis)
     needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_pooling_bytes()
     usable_bytes = _get_usable_bytes(folder)
     if needed_bytes <= usable_bytes:

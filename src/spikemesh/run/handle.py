@@ -206,7 +206,8 @@ class Run:
                 raise node.make_busy_error()
             node.leave()
         elif self._folder.is_running:
-            raise StoreBusy(f"another process is running the node in {self.path}. Stop it there, such as with Ctrl-C.")
+            hint = f"Stop it with `spikemesh stop {quote_path(self.path)}`."
+            raise StoreBusy(f"another process is running the node in {self.path}.", hint=hint)
 
     @property
     def admin_key_path(self) -> Path:

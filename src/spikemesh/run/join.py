@@ -23,6 +23,7 @@ from spikemesh.run.bootstrap import Contact
 from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
+from spikemesh.run.default_folder import get_default_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
@@ -30,10 +31,11 @@ from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
+from spikemesh.run.usage import TrainingUsage, describe_usage
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer
-from spikemesh.swarm.events import Listener
+from spikemesh.swarm.events import EventBus, Listener
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_address
@@ -51,6 +53,10 @@ class Training(Protocol):
     @property
     def state_bytes(self) -> int:
         """The size of the training state that is saved after each round. `accept_run` determines it."""
+
+    @property
+    def usage(self) -> TrainingUsage | None:
+        """What training will use of this machine, if that is known. `accept_run` determines it."""
 
     def accept_run(self, genesis: Genesis) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
@@ -86,7 +92,7 @@ def prepare_join(
 
     Args:
         run: A ticket, or the folder of a run that was created or joined before.
-        folder: The node's folder when `run` is a ticket. None means `runs/` plus the start of the run's ID.
+        folder: The node's folder when `run` is a ticket. None means `get_default_folder`.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name relays, which apply only if neither `options` nor the folder names any.
         prepare_training: Called with the node's folder and options, unless these say that the node does not train.
@@ -114,7 +120,7 @@ def prepare_join(
         run_id = ticket.run_id
         invite = None if ticket.invite is None else Identity(ticket.invite)
         contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite, ticket.relays)
-        run_folder = RunFolder(folder or Path("runs") / run_id.hex()[:12])
+        run_folder = RunFolder(folder or get_default_folder(run_id))
         run_folder.require_joinable(run_id)
         config = run_folder.read_config().with_ticket(ticket)
         cleanup = FolderCleanup(run_folder)
@@ -176,11 +182,15 @@ async def run_node(
     contact = plan.contact
     training = plan.training
 
-    def accept_run(genesis: Genesis) -> None:
+    def accept_run(genesis: Genesis, events: EventBus) -> None:
         nonlocal training
         training = training and training.accept_run(genesis)
         state_bytes = None if training is None else training.state_bytes
         check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)
+        is_new = contact is not None and plan.folder.read_node_id() is None
+        if is_new and (training is None or training.usage is not None):
+            usage = None if training is None else training.usage
+            events.emit(describe_usage(plan.folder.path, genesis, plan.config, usage))
 
     was_sealer = False
     while True:  # The node starts again with a new key if it finds that its folder was copied.

@@ -22,6 +22,7 @@ from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
+from spikemesh.run.stop import watch_for_stop
 from spikemesh.utils.system.process import run_after_fork
 
 if TYPE_CHECKING:
@@ -125,7 +126,9 @@ class NodeThread:
         work = run_node(self._plan, until=self._run_until_stopped, listeners=self._listeners)
         error: BaseException | None = None
         try:
-            asyncio.run(work)
+            with watch_for_stop(self.folder.path, self.request_stop):
+                # Until `run_node` passes its own tasks to this method, a request cancels the whole start.
+                asyncio.run(self._run_until_stopped(work))
         except BaseException as caught:  # noqa: BLE001 - passed on to the waiting threads below
             error = caught
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:

@@ -95,7 +95,7 @@ async def open_node(
     listeners: Sequence[Listener] = (),
     save_config: bool = True,
     cleanup: FolderCleanup | None = None,
-    accept_run: Callable[[Genesis], None] = lambda _: None,
+    accept_run: Callable[[Genesis, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
     is_syncing: bool = False,
 ) -> AsyncIterator[NodeSession]:
@@ -110,14 +110,14 @@ async def open_node(
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
         save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
-        accept_run: Called with the genesis before any weights are downloaded. It can refuse the run by raising.
+        accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
         is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
             one command does neither.
         is_syncing: Whether it runs for `admin sync`, in which a sealer pools the updates that wait in its buckets.
     """
 
     def accept(genesis: Genesis) -> None:
-        accept_run(genesis)
+        accept_run(genesis, events)
         if save_config:  # This happens only now, so that options that cannot work are not remembered.
             folder.write_config(config)
 

@@ -226,7 +226,7 @@ class AttachedNode:
         round_length.start_step(time.perf_counter())
         if not self._is_running() and not self._has_reported_failure:
             self._has_reported_failure = True
-            reason = self._thread.ended.exception() or "it has reached its time limit"
+            reason = self._thread.ended.exception() or "`spikemesh stop` or its time limit has ended it"
             text = f"training continues alone, because the node has stopped: {reason}"
             log_notice(Notice.error(Code.TRAINING_WITHOUT_NODE, text, reason=str(reason)))
 

@@ -51,6 +51,8 @@ class AttachedTraining:
             a new key, because a copy of its folder is using the old one.
     """
 
+    usage = None  # Only the user knows what the loop needs.
+
     def __init__(
         self, description: ModelDescription, sync_every: int | Literal["auto"], screener: AttachedScreener | None
     ) -> None:

@@ -39,6 +39,9 @@ COLUMN_HELP = "Column of a table that holds the text or the chat turns."
 FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )
+NODE_ARGUMENT: Any = typer.Argument(
+    metavar="[FOLDER]", help="The node's folder. Default: the one that `spikemesh join TICKET` has chosen."
+)
 MODEL_HELP = (
     "A spikemesh model file, a restore point, a node's folder to use its current model, or `storybook` for the shipped "
     "model."

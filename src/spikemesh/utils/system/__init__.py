@@ -3,7 +3,7 @@
 Modules:
     activity: How much other programs use the CPU and the GPU.
     files: Opening, flushing, locking, renaming and deleting files, also while they are in use.
-    folders: Where the system keeps settings and temporary files.
+    folders: Where the system keeps settings, data and temporary files.
     install: The volunteers' installer, and the build of torch that an NVIDIA card needs.
     memory: How much memory there is, and settings of the allocator.
     paths: Reserved names, links, hidden files, and whether two names lead to one file.

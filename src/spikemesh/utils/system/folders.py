@@ -1,4 +1,4 @@
-"""The folders in which each system expects a program's settings and temporary files."""
+"""The folders in which each system expects a program's settings, data and temporary files."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ import platformdirs
 def get_config_folder() -> Path:
     """Return the user's folder for spikemesh's settings, which may not exist yet. On Linux it is in `~/.config`."""
     return platformdirs.user_config_path("spikemesh", appauthor=False)
+
+
+def get_data_folder() -> Path:
+    """Return the user's folder for spikemesh's data, which may not exist yet. On Linux it is in `~/.local/share`."""
+    return platformdirs.user_data_path("spikemesh", appauthor=False)
 
 
 def get_temp_folder() -> Path:

@@ -36,6 +36,16 @@ def is_terminal(fd: int) -> bool:
     return os.isatty(fd)
 
 
+def can_prompt() -> bool:
+    """Return whether a person would see a question on standard output, and could answer it on standard input."""
+    if not (is_terminal(0) and is_terminal(1)):
+        return False
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):  # A job in the background would be suspended as soon as it reads.
+            return os.tcgetpgrp(0) == os.getpgrp()
+    return True
+
+
 def use_utf8_streams() -> None:
     """Make pipes and files carry the same bytes as on Linux. Windows would use a legacy code page and CRLF."""
     if sys.platform == "win32":

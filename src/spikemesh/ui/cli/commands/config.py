@@ -14,10 +14,11 @@ import typer
 
 from spikemesh.errors import StoreError, require_extras
 from spikemesh.run.config.node_config import FILE_NAME, to_toml
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore import points
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT
+from spikemesh.ui.cli.options import NODE_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import quote_path
@@ -25,7 +26,7 @@ from spikemesh.utils.units import quote_path
 
 def config(
     context: typer.Context,
-    folder: Annotated[Path, FOLDER_ARGUMENT],
+    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
     unset: Annotated[
         list[str] | None,
         typer.Option(
@@ -63,6 +64,7 @@ def config(
       spikemesh config my-run --unset relay
       spikemesh config my-run --new-identity
     """
+    folder = folder or find_default_folder()
     if new_identity:
         refuse_options(context, ["unset", "release_pins"], "cannot be combined with --new-identity")
         _replace_key(folder)

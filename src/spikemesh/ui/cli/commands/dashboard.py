@@ -11,9 +11,10 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options
-from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, FOLDER_ARGUMENT, require_new_file, start_dashboard
+from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, NODE_ARGUMENT, require_new_file, start_dashboard
 from spikemesh.ui.cli.render.text import escape_name
 
 _report_option = partial(typer.Option, rich_help_panel="Save a report")
@@ -21,7 +22,7 @@ _report_option = partial(typer.Option, rich_help_panel="Save a report")
 
 def dashboard(
     context: typer.Context,
-    folder: Annotated[Path, FOLDER_ARGUMENT],
+    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
     bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
     report: Annotated[
         Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
@@ -44,6 +45,7 @@ def dashboard(
       spikemesh dashboard my-run --bind 127.0.0.1:9000
       spikemesh dashboard my-run --report my-run.html
     """
+    folder = folder or find_default_folder()
     if report is None:
         refuse_options(context, ["sample", "force"], "applies only with --report")
         RunFolder.open_existing(folder)

@@ -2,7 +2,7 @@
 
 Most of this file declares options. A saved option defaults to None, which means that the node keeps the value in its
 folder. The body of `join` validates the options, has `prepare_join` set up the folder and the training, and then calls
-`run_node` until a signal stops it.
+`run_node` until a signal or `spikemesh stop` ends it.
 
 Under `torchrun`, only the process of rank 0 runs the node. The others only help to compute its training steps.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -22,8 +23,11 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_dataset, encode_path
 from spikemesh.run.config.parsing import MAX_SEED
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.join import prepare_join, run_node
+from spikemesh.run.stop import watch_for_stop
 from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.name_prompt import ask_for_name
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -46,8 +50,8 @@ from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.system.memory import keep_freed_memory
-from spikemesh.utils.system.process import HANGUP_SIGNAL
-from spikemesh.utils.system.terminal import can_wait_for_eof
+from spikemesh.utils.system.process import HANGUP_SIGNAL, signal_main_thread
+from spikemesh.utils.system.terminal import can_prompt, can_wait_for_eof
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
@@ -100,13 +104,14 @@ def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
 def join(
     context: typer.Context,
     run: Annotated[
-        str,
+        str | None,
         typer.Argument(
-            metavar="RUN",
+            metavar="[RUN]",
             help="To join for the first time, give a ticket: an invitation string that a participant prints with "
-            "`spikemesh ticket`. To start a node that already exists, give its folder.",
+            "`spikemesh ticket`. To start a node that already exists, give its folder or the ticket again. Default: "
+            "the node that has joined without --folder.",
         ),
-    ],
+    ] = None,
     data: Annotated[
         str | None,
         _option(
@@ -117,9 +122,15 @@ def join(
         ),
     ] = None,
     folder: Annotated[
-        Path | None, _option(COMMON, "Folder for a node that joins by ticket. Default: runs/RUN_ID.", file_okay=False)
+        Path | None,
+        _option(
+            COMMON,
+            "Folder for a node that joins by ticket. Default: one for each run in your data folder, or in the folder "
+            "that the environment variable SPIKEMESH_NODES names.",
+            file_okay=False,
+        ),
     ] = None,
-    name: Annotated[str | None, _option(COMMON, "Display name that peers see.")] = None,
+    name: Annotated[str | None, _option(COMMON, "Public name under which your work is credited.")] = None,
     device: Annotated[Device | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.")] = None,
     hours: Annotated[
         str | None, _option(COMMON, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
@@ -221,8 +232,8 @@ def join(
     """Join a run and train with other workers.
 
     This starts a node, which trains in rounds of a fixed number of steps. After each round, the node sends
-    its weight update to the other nodes (its peers) and merges their updates into its model. Press Ctrl-C to stop, and
-    run `spikemesh join FOLDER` to resume.
+    its weight update to the other nodes (its peers) and merges their updates into its model. End it with Ctrl-C or
+    `spikemesh stop`, and run the same command again to resume.
 
     Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on later
     starts. Use `spikemesh config FOLDER` to show or reset them.
@@ -277,7 +288,12 @@ def join(
         prepare = partial(
             prepare_training, is_data_explicit="data" in options, pause_on_battery=True, ranks=ranks, progress=progress
         )
-        setup = prepare_join(run, folder, options, prepare, model=SPIKING_MODEL)
+        target = (folder or find_default_folder()) if run is None else run
+        setup = prepare_join(target, folder, options, prepare, model=SPIKING_MODEL)
+    is_unattended = quiet or json_lines or exit_on_eof or "TORCHELASTIC_RUN_ID" in os.environ
+    if name is None and not setup.folder.has_genesis and not is_unattended and can_prompt():
+        setup = replace(setup, config=setup.config.with_options({"name": ask_for_name()}))
+    context.with_resource(watch_for_stop(setup.folder.path, signal_main_thread))
     if setup.training is not None:
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     if dashboard or dashboard_bind:

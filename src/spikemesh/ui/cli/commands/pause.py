@@ -12,14 +12,15 @@ from typing import Annotated
 import typer
 
 from spikemesh.run.config.parsing import parse_duration
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import Pause
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT
+from spikemesh.ui.cli.options import NODE_ARGUMENT
 
 
 def pause(
-    folder: Annotated[Path, FOLDER_ARGUMENT],
+    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
     duration: Annotated[
         str | None,
         typer.Option(
@@ -35,6 +36,7 @@ def pause(
     Example:
       spikemesh pause my-run --for 2h
     """
+    folder = folder or find_default_folder()
     with usage_errors("--for"):
         for_s = None if duration is None else parse_duration(duration)
     run = RunFolder.open_existing(folder)

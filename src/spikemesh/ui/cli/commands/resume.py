@@ -9,15 +9,17 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import PausePolicy, find_role_pause
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT
+from spikemesh.ui.cli.options import NODE_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.units import quote_path
 
 
-def resume(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
+def resume(folder: Annotated[Path | None, NODE_ARGUMENT] = None) -> None:
     """Resume training after a pause."""
+    folder = folder or find_default_folder()
     run = RunFolder.open_existing(folder)
     was_paused = run.read_pause() is not None
     run.write_pause(None)

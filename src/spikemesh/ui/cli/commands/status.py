@@ -19,11 +19,12 @@ from typing import Annotated
 import msgspec
 
 from spikemesh.errors import TicketError
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
 from spikemesh.run.monitor.pooling import REASONS, GuestStatistics, PoolingStatistics
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
-from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION
+from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.ui.cli.streams import can_print
@@ -60,7 +61,7 @@ ROLES = {
 
 
 def status(
-    folder: Annotated[Path, FOLDER_ARGUMENT],
+    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Show a node's progress, peers and traffic.
@@ -68,6 +69,7 @@ def status(
     This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
     in bits per byte (bpb), except for a model that is trained with `spikemesh.attach`.
     """
+    folder = folder or find_default_folder()
     statistics = read_statistics(folder)
     is_running = is_locked(folder)
     if statistics is None:

@@ -22,6 +22,7 @@ from rich.text import Text
 from spikemesh.errors import StoreError, TicketError
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
+from spikemesh.run.default_folder import get_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -67,7 +68,7 @@ def doctor(
     ] = None,
     folder: Annotated[
         Path | None,
-        typer.Option(file_okay=False, help="Folder in which you would join by ticket. Default: runs/RUN_ID."),
+        typer.Option(file_okay=False, help="Folder in which you would join by ticket. Default: as for `join`."),
     ] = None,
     bind: Annotated[
         str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
@@ -176,7 +177,7 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Ti
     if path is not None:
         return RunFolder.open_existing(path), None
     ticket = decode_ticket(str(check_ticket_prefix(run)))
-    run_folder = RunFolder(folder or Path("runs") / ticket.run_id.hex()[:12])
+    run_folder = RunFolder(folder or get_default_folder(ticket.run_id))
     run_folder.require_joinable(ticket.run_id)
     return run_folder, ticket
 

@@ -1,0 +1,52 @@
+"""Estimate what a worker will use for training on its chosen device, for the statement of `run/usage.py`."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from spikemesh.lm.data.estimate import estimate_dataset
+from spikemesh.lm.planner import estimate_bytes_per_token
+from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_moment_bytes, estimate_state_bytes
+from spikemesh.lm.worker_data import START_BYTES
+from spikemesh.run.capacity import estimate_host_bytes
+from spikemesh.run.usage import DAY_S, TrainingUsage
+from spikemesh.utils.system.process import usable_cores
+
+if TYPE_CHECKING:
+    from spikemesh.lm.data.listing import Listing
+    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.train import DevicePlan, TrainConfig
+
+GPU_SPEED = 1.6e12
+CORE_SPEED = 1.5e9
+"""Tokens per second times parameters: as estimated for a T4 with `1b` and `10b`, and of one slow core with `nano`."""
+
+
+def estimate_usage(
+    config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, listing: Listing, *, num_threads: int
+) -> TrainingUsage:
+    """Estimate the usage of a worker that trains on the files of `listing`. With 0 threads, it uses all cores."""
+    layout = config.layout
+    device_bytes = plan.estimate_bytes(config, train_config)
+    if plan.device == "cuda":
+        moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits)
+        host_bytes = estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=moment_bytes)
+        speed = GPU_SPEED
+    else:
+        host_bytes = estimate_host_bytes(layout.num_parameters) + device_bytes
+        speed = CORE_SPEED * (num_threads or usable_cores())
+    tokens_per_s = speed / layout.num_parameters
+    tokens_per_s = round(tokens_per_s, 1 - math.floor(math.log10(tokens_per_s)))  # Two digits are plenty for a guess.
+
+    dataset = estimate_dataset(listing)
+    tokens_per_day = min(DAY_S * tokens_per_s, train_config.budget_tokens)
+    text_bytes = START_BYTES + tokens_per_day * estimate_bytes_per_token(config.vocab_size)
+    return TrainingUsage(
+        memory_bytes=PROCESS_BYTES + host_bytes,
+        gpu_bytes=device_bytes if plan.device == "cuda" else 0,
+        state_bytes=estimate_state_bytes(layout, train_config),
+        cache_bytes=dataset.cache_bytes,
+        tokens_per_s=tokens_per_s,
+        data_bytes_per_day=dataset.estimate_download_bytes(text_bytes),
+    )
