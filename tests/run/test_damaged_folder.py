@@ -51,6 +51,7 @@ class FakeTraining:
 
     num_rounds: int
     state_bytes = 0
+    usage = None
     events: list[Notice] = field(default_factory=list)
     session: NodeSession = field(init=False)
     is_finished: asyncio.Event = field(default_factory=asyncio.Event)

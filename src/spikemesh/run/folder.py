@@ -24,7 +24,7 @@ corrupt/            Damaged files. Nothing reads or deletes them.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
 commands/           Requests from commands such as `spikemesh admin ban` to the running node, and its replies.
-stop/               Locked while `spikemesh stop` waits for the node to end.
+.stop/              Locked while `spikemesh stop` waits for the node to end.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
 metrics.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.
@@ -314,7 +314,8 @@ class FolderCleanup:
         if self._was_empty:
             with contextlib.suppress(OSError):
                 for path in self._folder.path.iterdir():
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                    with contextlib.suppress(FileNotFoundError):  # `spikemesh stop` may be deleting its request.
+                        shutil.rmtree(path) if path.is_dir() else path.unlink()
                 for folder in self._new_folders:
                     folder.rmdir()
 

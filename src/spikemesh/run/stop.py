@@ -1,6 +1,6 @@
 """Ask a node in any process to stop, for `spikemesh stop`.
 
-The request is a lock in the subfolder `stop` of the node's folder. The sender holds it for as long as it waits, so no
+The request is a lock in the subfolder `.stop` of the node's folder. The sender holds it for as long as it waits, so no
 request outlives its sender and stops the node's next start.
 """
 
@@ -17,7 +17,7 @@ from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.utils.files.lock import folder_lock, is_locked
 from spikemesh.utils.files.os_errors import os_errors
 
-FOLDER_NAME = "stop"
+FOLDER_NAME = ".stop"
 POLL_S = 0.2
 
 

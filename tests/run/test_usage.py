@@ -1,0 +1,57 @@
+"""Tests that a new node's statement agrees with `spikemesh plan`, which benchmarks compare with real processes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from spikemesh.lm.data.estimate import estimate_dataset
+from spikemesh.lm.data.listing import DataFile, Listing, Web
+from spikemesh.lm.planner import Scenario, plan_run
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import DevicePlan
+from spikemesh.lm.usage import estimate_usage
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.usage import describe_usage
+
+LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
+
+
+@pytest.mark.parametrize(("name", "num_workers", "is_public"), [("10b", 200, True), ("1b", 2, False)])
+def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_public: bool) -> None:
+    preset = load_preset(name)
+    num_parameters = preset.model.layout.num_parameters
+    genesis = SimpleNamespace(
+        num_coordinates=num_parameters,
+        init_bytes=4 * num_parameters,
+        outer=preset.outer.to_dict(),
+        budget_tokens=preset.train.budget_tokens,
+        round_tokens=preset.train.round_tokens,
+        is_public=is_public,
+    )
+    config = NodeConfig()
+    device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
+    usage = estimate_usage(preset.model, preset.train, device, LISTING, num_threads=0)
+    notice = describe_usage(Path("node"), genesis, config, usage)
+    scenario = Scenario(
+        num_workers=num_workers,
+        mbit=100,
+        dataset=estimate_dataset(LISTING),
+        tokens_per_s=usage.tokens_per_s,
+        keep_gb=config.keep_gb,
+        restore_gb=config.restore_gb,
+        is_public=is_public,
+    )
+    plan = plan_run(preset, scenario)
+    assert notice.fields["disk_bytes"] == pytest.approx(plan.disk_bytes, rel=0.05)
+    assert notice.fields["memory_bytes"] == plan.size.gpu_host_bytes
+
+    units = {"MB": 1e6, "GB": 1e9}
+    downloads = re.findall(r"per day, \D*([\d.]+) (\w+) down", notice.text)
+    assert len(downloads) == 2  # Updates, and the dataset.
+    download_bytes = sum(float(number) * units[unit] for number, unit in downloads)
+    assert download_bytes == pytest.approx(plan.timing.download_bytes_per_day, rel=0.15)
+    assert "dataset" not in describe_usage(Path("node"), genesis, config, None).text
