@@ -7,7 +7,7 @@ from spikemesh.swarm.codec.records import MAX_ENTRY_NAME_BYTES
 
 def ask_for_name() -> str:
     """Return a name that fits into the credits of a pool, or an empty string if the user gives none."""
-    print("Choose a name for your contributions. It is public: all participants see it, and it may be published.")
+    print("Choose the name under which your work is credited. It is public, and may be published.")
     while True:
         try:
             name = input("Name (or press Enter for none): ").strip()
