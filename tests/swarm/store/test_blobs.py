@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -112,7 +113,7 @@ def test_blob_is_quarantined_only_if_a_second_read_fails_too(
                 raise OSError(errno.EIO, "Input/output error")
             return b"?" * len(DATA)
 
-    monkeypatch.setattr(Path, "open", lambda path, mode: FaultyFile(path))
+    monkeypatch.setattr(blobs, "open_reader", FaultyFile)
     if num_bad_reads == 1:
         assert store.blobs.get(HASH) == DATA
     else:
@@ -186,7 +187,7 @@ def test_open_rejects_a_folder_whose_files_would_exceed_the_path_limit(
 
 def test_open_rejects_a_regular_file(folder: Path) -> None:
     folder.write_bytes(b"a file")
-    with pytest.raises(StoreError, match=str(folder)):
+    with pytest.raises(StoreError, match=re.escape(str(folder))):
         Store.open(folder)
 
 

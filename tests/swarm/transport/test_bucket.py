@@ -122,9 +122,8 @@ def test_linked_folder_is_not_entered(tmp_path: Path, monkeypatch: pytest.Monkey
     if IS_WINDOWS:
         # Wine has no junctions, so an ordinary folder is reported as one.
         bucket.put("link/deep/mine", b"precious")
-        junction = SimpleNamespace(st_mode=stat.S_IFDIR, st_reparse_tag=stat.IO_REPARSE_TAG_MOUNT_POINT)
-        lstat = os.lstat
-        monkeypatch.setattr(os, "lstat", lambda path, **_: junction if Path(path).name == "link" else lstat(path))
+        junction = SimpleNamespace(st_reparse_tag=stat.IO_REPARSE_TAG_MOUNT_POINT)
+        monkeypatch.setattr(Path, "lstat", lambda path: junction if path.name == "link" else os.lstat(path))
     else:
         (tmp_path / "link").symlink_to(tmp_path / "own")
     assert_refused(bucket, "link/deep/mine")

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import heapq
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -26,22 +25,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from spikemesh.errors import InvalidData, TransportError, first_expected_error
 from spikemesh.swarm.transport.folder import FolderStore, is_object_name
+from spikemesh.utils.system.paths import is_portable_name
 
 MAX_URL_CHARS = 512
 MAX_PAGE_SIZE = 1000
 """The maximum number of names in one page of a listing, which is also the limit of S3."""
 UPLOAD_PART_BYTES = 16 << 20
 """A larger object is uploaded in parts, so that it is never copied into memory as a whole."""
-
-# A part of a name that some system would not take literally. Such a name can come from the listing of a hostile bucket.
-_UNSAFE_PART = re.compile(
-    r"""
-    (.*[.\ ])?                                                # Nothing, "..", or an ending that Windows drops.
-    | .*[\\:\0].*                                             # A separator, a drive, a stream, or a C string's end.
-    | (CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|COM\d|LPT\d)(\..*)?   # A device.
-    """,
-    re.VERBOSE | re.IGNORECASE | re.DOTALL,
-)
 
 
 class Bucket:
@@ -144,8 +134,8 @@ class Bucket:
 
 
 def _check_name(name: str) -> str:
-    """Return `name`. Raise `ValueError` if it could lead out of its folder, on this system or on the store's."""
-    if any(map(_UNSAFE_PART.fullmatch, name.split("/"))):
+    """Return `name`. Raise `ValueError` if it could lead out of its folder, as one from a hostile listing may."""
+    if not all(map(is_portable_name, name.split("/"))):
         raise ValueError("the name is not allowed")
     return name
 

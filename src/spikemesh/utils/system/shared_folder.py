@@ -15,9 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from spikemesh.utils.system.files import NO_FOLLOW, NO_WAIT, open_file, rename
-
-# The bit of a reparse tag that marks links and junctions. Other tags mark ordinary files, such as those of OneDrive.
-_NAME_SURROGATE = 0x2000_0000
+from spikemesh.utils.system.paths import is_link
 
 
 class SharedFolder:
@@ -62,8 +60,7 @@ class SharedFolder:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(self._path / name, dir_fd=self._fd)
         if sys.platform == "win32":
-            info = self._stat(name)
-            if not stat.S_ISDIR(info.st_mode) or info.st_reparse_tag & _NAME_SURROGATE:
+            if is_link(self._path / name) or not stat.S_ISDIR(self._stat(name).st_mode):
                 raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
             return SharedFolder(self._path / name, None)
         fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | NO_FOLLOW, dir_fd=self._fd)
