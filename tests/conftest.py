@@ -37,6 +37,11 @@ settings.load_profile("spikemesh")
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+if IS_WINDOWS:
+    import _winapi
+
+    del _winapi.CopyFile2  # Wine 8 aborts in this call. Without it, `shutil.copytree` copies the bytes itself.
+
 # Every run that a test creates has an admin key, which must not end up in the developer's home folder.
 os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")
 atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors=True)
