@@ -24,6 +24,7 @@ POSIX_SKIP_PREFIX = "needs POSIX: "
 POSIX_FEATURES = {
     "/proc",
     "LD_PRELOAD",
+    "Unix build tools",
     "a POSIX shell",
     "device files",
     "direct I/O",

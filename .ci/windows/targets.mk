@@ -5,9 +5,8 @@ WINDOWS_PYTHON := $(WINDOWS)/python
 WINE := .ci/windows/wine
 
 # ARGS go to pytest, and paths among them replace these.
-WINDOWS_TESTS := tests/swarm/store tests/swarm/codec tests/checkpoint tests/ui/cli tests/utils \
-	tests/kernels/delta tests/kernels/merge tests/kernels/spiking tests/kernels/test_dispatch.py tests/lm/inference \
-	tests/windows
+WINDOWS_TESTS := tests/swarm/store tests/swarm/codec tests/checkpoint tests/ui/cli tests/utils tests/kernels \
+	tests/lm/inference tests/windows
 SELECTED = $(or $(filter tests/%,$(ARGS)),$(WINDOWS_TESTS))
 OPTIONS = $(filter-out tests/%,$(ARGS))
 # The tests in tests/windows run on Linux and start Windows processes. All others run in Python for Windows.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import json
 import os
@@ -17,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tests.machine import skip_unsupported
+from tests.machine import require_posix, skip_unsupported
 
 ROOT = Path(__file__).parents[2]
 SOURCE = Path(__file__).parent / "cpp"
@@ -79,6 +78,7 @@ def _parse_arrays(data: bytes) -> Iterator[tuple[str, npt.NDArray[Any]]]:
 
 
 def require_commands(*commands: str) -> None:
+    require_posix("Unix build tools")
     missing = [name for name in commands if shutil.which(name) is None]
     if missing:
         skip_unsupported(f"lacks {', '.join(missing)}")
@@ -109,6 +109,8 @@ def aarch64_driver() -> Driver:
 
 def _build(name: str, options: Sequence[str]) -> Path:
     """Build the driver incrementally. A lock keeps parallel test processes from building at the same time."""
+    import fcntl  # Windows lacks it, and imports this module only to skip its tests.
+
     folder = BUILD / name
     folder.mkdir(parents=True, exist_ok=True)
     with (BUILD / f"{name}.lock").open("w") as lock:

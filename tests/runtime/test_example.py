@@ -20,7 +20,7 @@ from tests.runtime.programs import RUNTIME, WARNINGS, run
 pytestmark = pytest.mark.long
 
 GUIDE = RUNTIME.parent / "docs" / "how-to" / "c-runtime.md"
-(BUILD_COMMAND,) = re.findall(r"^// +(cc .+)", (RUNTIME / "example.c").read_text(), re.MULTILINE)
+(BUILD_COMMAND,) = re.findall(r"^// +(cc .+)", (RUNTIME / "example.c").read_text("utf-8"), re.MULTILINE)
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,10 @@
 #include <cstdint>
 #include <stdexcept>
 
+#ifdef __MINGW32__
+#include <xmmintrin.h>
+#endif
+
 namespace spikemesh {
 
 namespace nb = nanobind;
@@ -35,11 +39,19 @@ inline void require(bool condition, const char* message) {
 template <class Kernel>
 void run_without_gil(const Kernel& kernel) {
     nb::gil_scoped_release release;
+#ifdef __MINGW32__
+    // MinGW's fesetenv changes only the x87 unit, and not the register that controls SSE and AVX.
+    const unsigned saved_control = _mm_getcsr();
+    _mm_setcsr(_MM_MASK_MASK);  // Mask all exceptions, and clear everything else.
+    kernel();
+    _mm_setcsr(saved_control);
+#else
     std::fenv_t saved_env;
     std::fegetenv(&saved_env);
     std::fesetenv(FE_DFL_ENV);
     kernel();
     std::fesetenv(&saved_env);
+#endif
 }
 
 }  // namespace spikemesh
