@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
+from spikemesh.utils.system.files import try_lock
+from tests.hang import POLL_S
 
 
 def build_once(tmp_path_factory: pytest.TempPathFactory, name: str, build: Callable[[Path], None]) -> Path:
@@ -19,7 +22,8 @@ def build_once(tmp_path_factory: pytest.TempPathFactory, name: str, build: Calla
     folder = root / name
     done = root / f"{name}.done"
     with (root / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        while not try_lock(lock.fileno()):
+            time.sleep(POLL_S)
         if not done.exists():
             shutil.rmtree(folder, ignore_errors=True)  # Another worker's attempt may have failed.
             folder.mkdir()
