@@ -13,6 +13,7 @@ from tests import hang
 from tests.volunteers.join import ACKNOWLEDGED, GATE, PERIODS, WAITING
 
 ROOT = Path(__file__).parent.parent.parent
+PROGRAM = f"import os, runpy; os.chdir({str(ROOT)!r}); runpy.run_module('tests.volunteers.join', run_name='__main__')"
 
 
 class ControlledVolunteer(NodeProcess):
@@ -31,7 +32,7 @@ class ControlledVolunteer(NodeProcess):
         step_s: float | None = 0.05,
         prefix: Sequence[str] = (),
     ) -> None:
-        program = [*prefix, "env", "-C", str(ROOT), sys.executable, "-m", "tests.volunteers.join"]
+        program = [*prefix, sys.executable, "-c", PROGRAM]
         super().__init__(
             RunFolder(folder), list(options), [*program, *(["--cheap", str(step_s)] if step_s is not None else [])]
         )

@@ -31,7 +31,7 @@ class MergeContext(ExitStack):
         self.converter = converter
         self.progress = progress
         self.num_threads = num_threads
-        self.start_time = time.monotonic()
+        self.start_time = time.perf_counter()
 
     def open(self, path: Path) -> Checkpoint:
         """Open a checkpoint and keep it open until the context exits."""

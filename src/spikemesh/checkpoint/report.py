@@ -118,7 +118,7 @@ class Preview:
 
 
 def build_report(prepared: PreparedMerge, engine: Engine, out: Path | None, start_time: float) -> MergeReport:
-    """Describe a merge that `engine` has finished. `start_time` comes from `time.monotonic`."""
+    """Describe a merge that `engine` has finished. `start_time` comes from `time.perf_counter`."""
     plan = prepared.plan
     return MergeReport(
         out=out,
@@ -143,7 +143,7 @@ def build_report(prepared: PreparedMerge, engine: Engine, out: Path | None, star
         weights_rounded=prepared.weights_rounded,
         bytes_read=prepared.input_bytes,
         bytes_written=prepared.output_bytes,
-        seconds=time.monotonic() - start_time,
+        seconds=time.perf_counter() - start_time,
     )
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.system.process import INTERRUPT_POLL_S
 
 T = TypeVar("T")
 
@@ -81,8 +82,8 @@ class LossRequests:
     def wait(self, job: Future[Any]) -> None:
         """Block until there is a request to answer or `job` is done. This may also return earlier."""
         job.add_done_callback(lambda _: self._has_news.set())
-        if not self._requests:
-            self._has_news.wait()
+        while not self._requests and not self._has_news.is_set():
+            self._has_news.wait(INTERRUPT_POLL_S)
         self._has_news.clear()
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.stop import watch_for_stop
-from spikemesh.utils.system.process import run_after_fork
+from spikemesh.utils.system.process import run_after_fork, wait_interruptibly
 
 if TYPE_CHECKING:
     from spikemesh.run.join import JoinPlan
@@ -67,6 +67,7 @@ class NodeThread:
             raise other.make_busy_error()
         threading.Thread(target=self._run, name="spikemesh node", daemon=True).start()
         try:
+            wait_interruptibly(self._started)
             self._started.result()
         except KeyboardInterrupt:  # Nobody else could stop the node, which would keep its folder locked.
             self.request_stop()
@@ -110,11 +111,12 @@ class NodeThread:
     def leave(self) -> None:
         """Stop the node and wait for it. Re-raise the error that stopped it, if any."""
         self.request_stop()
+        self.wait_until_ended()
         self.ended.result()
 
     def wait_until_ended(self) -> None:
         """Wait until the node has stopped, without raising the error that stopped it."""
-        wait([self.ended])
+        wait_interruptibly(self.ended)
 
     def submit(self, work: Coroutine[None, None, None]) -> Future[None]:
         """Run `work` in the node's event loop."""

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.ui.cli import main
+from spikemesh.utils.system.process import HANGUP_SIGNAL
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -20,7 +21,7 @@ def default_signals() -> Iterator[None]:
     `nohup` ignores SIGHUP and a background job ignores SIGINT, and children inherit both. A no-op handler protects this
     process in the same way, but is reset to the default action in a child.
     """
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, HANGUP_SIGNAL)}
     for number, handler in handlers.items():
         if handler is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)

@@ -24,7 +24,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
 def test_wrong_folder_leads_to_the_run(run: Run, node: RunFolder, folder: str) -> None:
     for subcommand in ("ticket", "status", "generate"):
         code, _, err = run(subcommand, folder)
-        assert code == 3 and "did you mean runs/ada?" in err and f"init {folder}" not in err
+        assert code == 3 and f"did you mean {Path('runs/ada')}?" in err and f"init {folder}" not in err
 
 
 def test_missing_folder_names_every_way_to_create_one(run: Run, node: RunFolder) -> None:

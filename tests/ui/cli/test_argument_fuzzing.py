@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import sys
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,7 +37,9 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.arguments import takes_path
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
+from spikemesh.utils.system.process import HANGUP_SIGNAL
 from tests.checkpoint.files import f32, write_safetensors
+from tests.machine import IS_WINDOWS
 from tests.run.moderated import add_update
 from tests.support.library import list_one_module
 from tests.support.sim.fixtures import make_delta, peer_id
@@ -131,7 +134,7 @@ def hostile_values(parameter: Any) -> st.SearchStrategy[str]:
     if kind.name.startswith(("int", "float")):
         return st.sampled_from(NUMBERS)
     if takes_path(parameter):
-        return st.sampled_from([*PATHS, "pipe", "dangling", "x\udcff.txt", "x" * 300])
+        return st.sampled_from([*PATHS, "pipe", "dangling", "x\udcff.txt", "x" * 300, "NUL", "a<b", "*.txt"])
     some = st.text(st.characters(exclude_characters="\0"), max_size=5)  # Arguments cannot contain NUL.
     ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
     return st.sampled_from([*TEXTS, ticket, *PATHS]) | some
@@ -216,9 +219,10 @@ class Workdir:
         os.chdir(self.folder.parent)
         shutil.rmtree(self.folder, ignore_errors=True)
         shutil.copytree(self._fixture_files, self.folder)
-        os.mkfifo(self.folder / "pipe")
-        (self.folder / "loop").symlink_to("loop")
-        (self.folder / "dangling").symlink_to("gone")
+        if not IS_WINDOWS:
+            os.mkfifo(self.folder / "pipe")
+            (self.folder / "loop").symlink_to("loop")
+            (self.folder / "dangling").symlink_to("gone")
         os.chdir(self.folder)
         self.before = self.snapshot()
 
@@ -263,6 +267,13 @@ class Hang(BaseException):
     """The command did not finish within `HANG_S`."""
 
 
+def interrupt_main_thread() -> None:
+    if IS_WINDOWS:
+        signal.raise_signal(signal.SIGINT)
+    else:  # This also ends a system call, such as opening a pipe.
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+
 def run_command(words: tuple[str, ...]) -> tuple[int, str]:
     """Run a command and return its exit code and combined output. Any other exception fails the test."""
 
@@ -270,9 +281,10 @@ def run_command(words: tuple[str, ...]) -> tuple[int, str]:
         raise Hang(words)
 
     output = io.StringIO()
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)}
-    signal.signal(signal.SIGALRM, hang)
-    signal.alarm(HANG_S)
+    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, HANGUP_SIGNAL, signal.SIGINT)}
+    signal.signal(signal.SIGINT, hang)
+    alarm = threading.Timer(HANG_S, interrupt_main_thread)
+    alarm.start()
     try:
         with (
             pytest.MonkeyPatch.context() as patch,
@@ -283,7 +295,7 @@ def run_command(words: tuple[str, ...]) -> tuple[int, str]:
             with pytest.raises(SystemExit) as ended:
                 main()
     finally:
-        signal.alarm(0)
+        alarm.cancel()
         for number, handler in before.items():
             signal.signal(number, handler)
     return int(ended.value.code or 0), output.getvalue()

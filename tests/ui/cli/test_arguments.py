@@ -24,11 +24,16 @@ from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.units import quote_path
 from tests.hang import HANG_S
+from tests.machine import IS_WINDOWS, needs_posix
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
 SPIKEMESH = (sys.executable, "-m", "spikemesh")
+
+SPECIAL_FILE, SPECIAL_TYPE = ("NUL", "a device") if IS_WINDOWS else ("p.txt", "a named pipe")
+BAD_NAME = "a<b" if IS_WINDOWS else "x" * 300
 
 
 @pytest.fixture(scope="module")
@@ -50,14 +55,14 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--bind", ""), "expected ip:port"),
         (("join", "RUN", "--keep-gb", "inf"), "inf is not in the range"),
         (("join", "RUN", "--nice", "1000000000"), "is not in the range"),
-        (("join", "RUN", "--data", "p.txt"), "p.txt is a named pipe"),
+        (("join", "RUN", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
-        (("init", "new", "--data", "p.txt"), "p.txt is a named pipe"),
-        (("eval", "RUN", "--data", "x" * 300), "File name too long"),
-        (("inspect", "p.txt"), "p.txt is a named pipe"),
-        (("merge", "x", "-o", "p.txt", "--force"), "p.txt is a named pipe"),
-        (("status", "x" * 300), "File name too long"),
-        (("status", "loop"), "symbolic links"),
+        (("init", "new", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
+        (("eval", "RUN", "--data", BAD_NAME), f"cannot access {BAD_NAME}"),
+        (("inspect", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
+        (("merge", "x", "-o", SPECIAL_FILE, "--force"), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
+        (("status", BAD_NAME), f"cannot access {BAD_NAME}"),
+        pytest.param(("status", "loop"), "symbolic links", marks=needs_posix("symbolic links")),
     ],
     ids=lambda value: " ".join(map(ascii, value))[:60] if isinstance(value, tuple) else "",
 )
@@ -70,11 +75,13 @@ def test_invalid_argument_is_rejected_during_parsing(
     message: str,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    os.mkfifo("p.txt")
-    Path("loop").symlink_to("loop")
+    if not IS_WINDOWS:
+        os.mkfifo(SPECIAL_FILE)
+        Path("loop").symlink_to("loop")
+    before = {*tmp_path.iterdir()}
     code, _, err = run(*(new_run.path if word == "RUN" else word for word in arguments))
     assert code == 2 and message in " ".join(err.split())
-    assert {path.name for path in tmp_path.iterdir()} == {"loop", "p.txt"}
+    assert {*tmp_path.iterdir()} == before
 
 
 @pytest.mark.long
@@ -117,6 +124,7 @@ def test_busy_requested_port_is_an_error(run: Run, new_run: RunFolder) -> None:
 
 
 @pytest.mark.long
+@needs_posix("device files")
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("arguments", [("--version",), ("status", "--help")])
 def test_full_stdout_is_an_error_and_closed_stdout_is_not(arguments: tuple[str, ...], unbuffered: str) -> None:
@@ -212,7 +220,7 @@ def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None
     text.write_text("words of my own, again and again\n" * 400)
     spikemesh.create(tmp_path / "library", preset="tiny", data=text)
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)
-    assert code == 0 and f"spikemesh join '{tmp_path / 'of mine'}'" in out
+    assert code == 0 and f"spikemesh join {quote_path(tmp_path / 'of mine')}" in out
     for name in ("library", "of mine"):
         setup = prepare_join(tmp_path / name, None, {}, prepare_training, model=SPIKING_MODEL)
         assert setup.training is not None and decode_dataset(setup.training.config.data) == text
@@ -249,7 +257,7 @@ def test_bucket_in_home_folder_works_inside_an_event_loop(
         return spikemesh.create("run", preset="tiny", data=text, buckets=["~/shared"])
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("USERPROFILE" if IS_WINDOWS else "HOME", str(tmp_path / "home"))
     assert (tmp_path / "home" / "shared" / asyncio.run(notebook_cell()).id / "genesis").is_file()
 
 

@@ -6,7 +6,6 @@ import getpass
 import io
 import json
 import math
-import os
 import signal
 import socket
 from collections.abc import Callable
@@ -28,6 +27,8 @@ from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
 from spikemesh.utils.progress import SILENT
+from spikemesh.utils.system.process import HANGUP_SIGNAL
+from tests.machine import IS_WINDOWS
 from tests.support.library import list_one_module
 from tests.ui.cli.conftest import Run
 
@@ -221,7 +222,7 @@ def test_gpu_whose_triton_fails_is_measured_without_it_and_the_report_is_always_
     assert not Path(requests[0].folder).exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, HANGUP_SIGNAL])
 def test_termination_prints_the_report_and_deletes_the_folder(
     number: signal.Signals, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,12 +242,11 @@ def test_termination_prints_the_report_and_deletes_the_folder(
 def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "child.py"
     script.write_text(
-        "import faulthandler, os, resource, sys\n"
-        "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+        "import faulthandler, sys\n"
         "faulthandler.enable()\n"
         f"print('a banner', {msgspec.json.encode(Row('first', 'fine')).decode()!r}, sep='\\n', flush=True)\n"
         "print('LLVM ERROR: cannot select', file=sys.stderr, flush=True)\n"
-        "os.abort()\n"
+        "faulthandler._read_null()\n"  # It leaves no core dump.
     )
     monkeypatch.setattr(bench_process, "CHILD_ARGUMENTS", (str(script),))
     report = Report()
@@ -254,19 +254,21 @@ def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkey
     values: dict[str, Any] = report.to_json()
     assert values["first"] == "fine" and not values["ok"]
     crash = values["fused_crashed"]
-    assert all(part in crash for part in (signal.strsignal(signal.SIGABRT), "LLVM ERROR", "child.py"))
+    cause = "0xc0000005" if IS_WINDOWS else signal.strsignal(signal.SIGSEGV)
+    assert all(part in crash for part in (cause, "LLVM ERROR", "child.py"))
     assert str(tmp_path) not in crash
 
 
 def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(os.environ, "HOME", "/Users/Ada Lovelace")
+    monkeypatch.setattr(Path, "home", lambda: Path("/Users/Ada Lovelace"))
     monkeypatch.setenv("TMPDIR", "/mnt/My Secret (2)/tmp")
     monkeypatch.setattr("sys.prefix", "/opt/Top Secret/venv")
     monkeypatch.setattr(getpass, "getuser", lambda: "ada")
     monkeypatch.setattr(socket, "gethostname", lambda: "ada-engine.example.org")
     text = anonymize(
         'File "/Users/Ada Lovelace/secret/kernel.py", line 3; -I/mnt/secret/include /srv/secret/cache_ada '
-        "on ada-engine.example.org (ada@ada-engine) in /mnt/My Secret (2)/tmp/run and /opt/Top Secret/venv/lib/a.so"
+        "on ada-engine.example.org (ada@ada-engine) in /mnt/My Secret (2)/tmp/run and /opt/Top Secret/venv/lib/a.so "
+        r"C:\users\ada lovelace\a.py 'C:\\Users\\Ada Lovelace\\a.py' D:\secret\a.dll \\secret\share\a.txt"
     )
     assert "kernel.py" in text
     assert not [word for word in ("ada", "lovelace", "secret", "engine", "example") if word in text.lower()]

@@ -6,19 +6,20 @@ import os
 import re
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
-import pexpect
 import pytest
 
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.ui.cli import SUBCOMMANDS
 from tests.hang import HANG_S
+from tests.machine import needs_posix
 from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
-SCRIPT = Path(sys.executable).parent / "spikemesh"
+SCRIPT = Path(sysconfig.get_path("scripts"), "spikemesh")
 
 
 def make_request(shell: str, line: str) -> dict[str, str]:
@@ -69,7 +70,10 @@ def test_completion_imports_only_what_it_needs(shell: str, line: str, expected: 
     assert set(re.findall(r"import 'spikemesh\.ui\.cli\.commands\.(\w+)'", result.stderr)) == set(expected)
 
 
+@needs_posix("a POSIX shell")
 def test_tab_completes_in_bash(tmp_path: Path) -> None:
+    import pexpect
+
     (tmp_path / "corpus.txt").touch()
     environment = os.environ | {"HOME": str(tmp_path), "PATH": f"{SCRIPT.parent}:{os.environ['PATH']}", "TERM": "dumb"}
     with pexpect.spawn("bash --norc", cwd=tmp_path, env=environment, timeout=HANG_S, encoding="utf-8") as bash:

@@ -20,7 +20,7 @@ import pytest
 import spikemesh
 from tests import hang
 from tests.hang import HANG_S
-from tests.machine import skip_unsupported
+from tests.machine import needs_posix, skip_unsupported
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
@@ -62,6 +62,7 @@ def test_admin_key_is_saved_in_the_volume(
 
 
 @pytest.mark.long
+@needs_posix("namespaces")
 def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:
     """PID 1 ignores SIGTERM unless it installs a handler, and a wrapping shell would not forward the signal."""
     unshare = ["unshare", "--pid", "--fork", "--kill-child"]

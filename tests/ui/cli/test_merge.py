@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import select
 import shutil
 import subprocess
@@ -29,7 +28,7 @@ from tests.checkpoint.files import (
     write_shards,
     write_torch,
 )
-from tests.machine import small_disk
+from tests.machine import require_posix, small_disk
 from tests.ui.cli.conftest import Run
 
 MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"
@@ -360,7 +359,8 @@ def test_progress_bar_appears_only_on_a_terminal(files: Path) -> None:
     ]
     piped = subprocess.run(command, capture_output=True, text=True)
     assert piped.returncode == 0 and piped.stderr == "" and "3 tensors" in piped.stdout
-    master, slave = pty.openpty()
+    require_posix("pseudo-terminals")
+    master, slave = os.openpty()
     env = os.environ | {"TERM": "xterm-256color", "COLUMNS": "120"}
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=slave, env=env)
     os.close(slave)

@@ -78,9 +78,9 @@ def get_states(path: Path) -> list[str]:
     return [entry.state for entry in spikemesh.open(path).log()]
 
 
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
+def type_answer(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
+    monkeypatch.setattr("spikemesh.ui.cli.render.moderation.is_terminal", lambda _: True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
 
 
 # Inspecting
@@ -244,10 +244,10 @@ def test_removing_updates_needs_confirmation(
     assert run(*command, "--json")[:2] == (MODERATION_ERROR, "")
     assert "nothing was changed" in run(*command, "--dry-run")[1]
     for answer in ("n\n", "\n", ""):
-        monkeypatch.setattr(sys, "stdin", Terminal(answer))
+        type_answer(monkeypatch, answer)
         assert "Traceback" not in run(*command)[2]
     assert not read_records(tmp_path).roster.signed
-    monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
+    type_answer(monkeypatch, "y\n")
     assert run_json(run, *command)["is_signed"] and read_records(tmp_path).num_visible == 0
 
 

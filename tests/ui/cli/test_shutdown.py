@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
-import sys
-import termios
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,10 +18,13 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli import shutdown
+from spikemesh.utils.system.process import HANGUP_SIGNAL, USER_SIGNAL
 from tests import hang
 from tests.hang import HANG_S
+from tests.machine import needs_posix
+from tests.support.cli_process import CliProcess
 from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ROOT, ControlledVolunteer, wait_for
+from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 BIND = ["--bind", "127.0.0.1:0"]
 StopRequest = Callable[[subprocess.Popen[bytes]], None]
@@ -42,7 +42,13 @@ def close_stdin(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "request_stop",
-    [send_signal(signal.SIGINT), send_signal(signal.SIGTERM), send_signal(signal.SIGHUP), close_stdin],
+    [
+        *(
+            pytest.param(send_signal(number), marks=needs_posix("signals"))
+            for number in (signal.SIGINT, signal.SIGTERM, HANGUP_SIGNAL)
+        ),
+        close_stdin,
+    ],
     ids=["ctrl-c", "sigterm", "sighup", "end of input"],
 )
 def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_stop: StopRequest) -> None:
@@ -53,8 +59,8 @@ def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_sto
     assert process is not None
     request_stop(process)
     assert process.wait(HANG_S) == 0
-    log = member.log_path.read_text()
-    assert log.index("shutting down…") < log.index("stopped with")
+    log = member.log_path.read_text("utf-8")
+    assert log.index("shutting down...") < log.index("stopped with")
     assert not member.folder.ticket_path.exists()
     records = read_records(member.folder.path)
     assert {record.id for record in records} >= set(member.acknowledged())
@@ -62,18 +68,10 @@ def test_volunteer_shuts_down_gracefully(tmp_path: Path, text: Path, request_sto
     assert (member.folder.path / "optimizer" / f"0-{last}.safetensors").exists()
 
 
-def start_join(code: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
+def start_join(code: str, *arguments: str, **options: object) -> CliProcess:
     """Start `spikemesh join` in a subprocess that first runs the Python source `code`."""
-    program = f"import sys, time\nfrom spikemesh.lm import worker\n{code}\nfrom spikemesh.ui.cli import main\nmain()"
-    command = [sys.executable, "-c", program, "join", *arguments, *BIND]
-    pipes: dict[str, object] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "cwd": ROOT, "text": True}
-    return subprocess.Popen(command, **{**pipes, **options})  # type: ignore[call-overload, no-any-return]
-
-
-def read_until(process: subprocess.Popen[str], words: str) -> None:
-    assert process.stdout is not None
-    while words not in (line := process.stdout.readline()):
-        assert line, "the process exited early"
+    code = f"import time\nfrom spikemesh.lm import worker\n{code}"
+    return CliProcess("join", *arguments, *BIND, code=code, **{"stderr": subprocess.STDOUT, **options})
 
 
 HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
@@ -87,10 +85,10 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
         f"worker.plan_device = lambda training, _: training; worker.build_trainer = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
-    read_until(process, "now")
+    process.read_until("now")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
-    assert process.returncode == 0 and "shutting down…" in out and "stopped with" in out
+    assert process.returncode == 0 and "shutting down..." in out and "stopped with" in out
 
 
 @pytest.mark.long
@@ -101,9 +99,9 @@ def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
         f"import spikemesh.swarm.transport.p2p; spikemesh.swarm.transport.p2p.P2PTransport.close = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
-    read_until(process, "ticket")
+    process.read_until("ticket")
     process.send_signal(signal.SIGTERM)
-    read_until(process, "now")
+    process.read_until("now")
     hang.wait_until(
         lambda: process.poll() is not None, lambda: "the process to exit", lambda: process.send_signal(signal.SIGTERM)
     )
@@ -118,16 +116,20 @@ def test_interrupted_join_leaves_no_folder(tmp_path: Path) -> None:
     silent = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
     ticket = encode_ticket(bytes(32), [silent])
     process = start_join("", ticket, "--no-train", "--folder", str(tmp_path / "runs" / "node"))
-    read_until(process, "requesting the run")
+    process.read_until("requesting the run")
     process.send_signal(signal.SIGINT)
     out, _ = process.communicate(timeout=HANG_S)
-    assert process.returncode == 0 and "shutting down…" in out
+    assert process.returncode == 0 and "shutting down..." in out
     assert not (tmp_path / "runs").exists()
 
 
 @pytest.mark.long
+@needs_posix("pseudo-terminals")
 def test_closed_terminal_causes_graceful_shutdown(tmp_path: Path) -> None:
     """Writes to the closed terminal fail, and that must not crash the node."""
+    import fcntl
+    import termios
+
     folder = create_fake_run(tmp_path / "node").path
     controller, terminal = os.openpty()
     process = start_join(
@@ -154,10 +156,10 @@ def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "_exit", exit_codes.append)
     handler = shutdown.GracefulShutdown()
     with pytest.raises(SystemExit):
-        handler.handle_signal(signal.SIGHUP, None)
+        handler.handle_signal(HANGUP_SIGNAL, None)
     handler.handle_signal(signal.SIGTERM, None)
     now_s += 1
-    for number in (signal.SIGHUP, shutdown.EOF_SIGNAL):
+    for number in (HANGUP_SIGNAL, USER_SIGNAL):
         handler.handle_signal(number, None)
     assert not exit_codes
     handler.handle_signal(signal.SIGINT, None)
@@ -166,9 +168,9 @@ def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_ignored_sighup_stays_ignored() -> None:
     """`nohup` ignores SIGHUP so that the node survives its terminal."""
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The default_signals fixture restores the handler.
+    signal.signal(HANGUP_SIGNAL, signal.SIG_IGN)  # The default_signals fixture restores the handler.
     with shutdown.graceful_shutdown(on_eof=False):
-        assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+        assert signal.getsignal(HANGUP_SIGNAL) is signal.SIG_IGN
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import resource
 import shutil
 import signal
 import subprocess
@@ -25,8 +24,10 @@ from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from tests import hang
 from tests.hang import HANG_S
+from tests.machine import needs_posix
 from tests.run.moderated import assert_no_secrets, create_tiny_run
 from tests.shared import build_once
+from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
 from tests.volunteers.processes import ControlledVolunteer, wait_for
 
@@ -35,7 +36,7 @@ pytestmark = pytest.mark.long
 
 def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "spikemesh", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
+    return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
 
 
 def make_worker(root: Path, number: int, text: Path) -> ControlledVolunteer:
@@ -94,7 +95,7 @@ def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> No
 
 
 def test_honest_workers_withhold_nothing(finished_run: Path) -> None:
-    logs = [path.read_text() for path in finished_run.glob("*/events.jsonl")]
+    logs = [path.read_text("utf-8") for path in finished_run.glob("*/events.jsonl")]
     assert len(logs) == 4 and not any("withheld" in log for log in logs)
 
 
@@ -116,10 +117,8 @@ def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp
     """The fixture has stopped this node with SIGINT too. The copy forgets its peers, or it would wait for them."""
     shutil.copytree(finished_run / "node-2", tmp_path / "node", ignore=shutil.ignore_patterns("peers.json"))
     before = RunFolder(finished_run / "node-2").read_statistics()
-    command = [sys.executable, "-m", "spikemesh", "join", str(tmp_path / "node"), "--data", str(text)]
-    process = subprocess.Popen([*command, "--bind", "127.0.0.1:0"], stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    assert any("still serving" in line for line in process.stdout), "the process exited early"
+    process = CliProcess("join", tmp_path / "node", "--data", text, "--bind", "127.0.0.1:0")
+    process.read_until("still serving")
     process.send_signal(signal.SIGINT)
     rest = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 0
@@ -156,9 +155,12 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     assert not (tmp_path / "node").exists()
 
 
-@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs to limit a running process")
+@needs_posix("resource limits")
+@pytest.mark.skipif(sys.platform == "darwin", reason="needs to limit a running process")
 def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) -> None:
     """A file size limit simulates a full disk. Once it is lifted, the node resumes."""
+    import resource
+
     node = create_tiny_run(tmp_path / "node", text, rounds=1 << 20)
     command = [sys.executable, "-m", "spikemesh", "join", str(node.path), "--exit-on-eof", "--quiet"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -220,43 +222,44 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     preset = tmp_path / "preset.toml"
     overrides = ("--set", "train.budget_tokens=10240", "--set", "model.vocab_size=400")
     preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
-    command = [sys.executable, "-m", "spikemesh", "demo", "--preset", str(preset), "--data", str(text), "--folder"]
-    process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.PIPE, text=True)
+    command = ["demo", "--preset", str(preset), "--data", str(text), "--folder", str(tmp_path / "demo")]
+    process = CliProcess(*command)
     first = RunFolder(tmp_path / "demo" / "worker-1")
     await_progress(
         process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_updates >= 2
     )
-    assert process.stdout is not None
-    url = next(line for line in process.stdout if "Watch the run live at" in line).split()[-1]
+    url = process.read_until("Watch the run live at").split()[-1]
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}metrics", timeout=HANG_S) as response:
         assert b"spikemesh_up 1.0" in response.read()
     process.send_signal(signal.SIGINT)
     out = process.communicate(timeout=HANG_S)[0]
     assert process.returncode == 130
-    again = spikemesh(*command[3:], str(tmp_path / "demo"), "--no-dashboard", "--fresh")
+    again = spikemesh(*command, "--no-dashboard", "--fresh")
     assert again.returncode == 0, again.stderr
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
-    report = json.loads((tmp_path / "demo" / "report.json").read_text())
+    report = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
     workers = report["workers"]
     assert len(workers) == 5 and report["num_updates"] >= 4 * 20 and report["baselines"] is None
     assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
     assert {record.body.name for record in read_records(first.path)} <= {worker["name"] for worker in workers}
-    assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text()
+    assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text("utf-8")
 
     # The baselines need neither the options of the first command nor another start of the workers.
     status = first.status_path.read_bytes()
     compared = spikemesh("demo", "--folder", str(tmp_path / "demo"), "--compare")
     assert compared.returncode == 0, compared.stderr
-    after = json.loads((tmp_path / "demo" / "report.json").read_text())
+    after = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
     assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
     merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
     assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
     assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
     for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
         assert trained["num_bytes"] > 1.2 * trained["num_tokens"]
-    assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text()
+    assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text("utf-8")
     assert not [
-        path for path in (tmp_path / "demo").glob("*/events.jsonl") if Code.OWN_UPDATE_WITHHELD in path.read_text()
+        path
+        for path in (tmp_path / "demo").glob("*/events.jsonl")
+        if Code.OWN_UPDATE_WITHHELD in path.read_text("utf-8")
     ]
     files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)

@@ -16,7 +16,7 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.utils.system.process import usable_cores
+from spikemesh.utils.system.process import INTERRUPT_POLL_S, usable_cores
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -39,8 +39,6 @@ def iter_tiles(num_elements: int, tile_size: int) -> Iterator[Tile]:
 
 
 PAGE_BYTES = 4096
-POLL_S = 0.1
-"""How long the main thread waits at a time. On Windows, Ctrl-C takes effect only after a wait."""
 
 
 class Buffers:
@@ -93,7 +91,7 @@ def parallel_for_each(
         try:
             running = {pool.submit(loop) for _ in range(count)}
             while running:
-                done, running = wait(running, POLL_S, FIRST_EXCEPTION)
+                done, running = wait(running, INTERRUPT_POLL_S, FIRST_EXCEPTION)
                 for future in done:
                     future.result()
         finally:

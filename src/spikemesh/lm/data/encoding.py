@@ -35,7 +35,10 @@ def check_text(sample: bytes) -> None:
     odd_nulls = sample[1::2].count(0)
     if max(even_nulls, odd_nulls) > len(sample) / 8 > 16 * min(even_nulls, odd_nulls):
         encoding = "UTF-16LE" if odd_nulls > even_nulls else "UTF-16BE"
-        raise DataError(f"UTF-16 without a byte order mark; convert it with `iconv -f {encoding} -t UTF-8 OLD > NEW`")
+        raise DataError(
+            f"UTF-16 without a byte order mark; convert it with `iconv -f {encoding} -t UTF-8 OLD > NEW`, or save it "
+            "as UTF-8 in an editor"
+        )
     if any(marker in sample for marker in PRIVATE_KEY_MARKERS):
         raise NotText("contains a private key, which could leak through the shared model")
     if sample.startswith(LFS_POINTER):
@@ -46,7 +49,8 @@ def check_text(sample: bytes) -> None:
     if _count_invalid(sample) > MAX_INVALID_FRACTION * len(sample):
         raise DataError(
             "not UTF-8; convert it with `iconv -f ENCODING -t UTF-8 OLD > NEW`, where ENCODING is the file's, such as "
-            "CP1252 (Western European), CP1251 (Cyrillic), GB18030 (Chinese) or SHIFT_JIS"
+            "CP1252 (Western European), CP1251 (Cyrillic), GB18030 (Chinese) or SHIFT_JIS, or save it as UTF-8 in an "
+            "editor"
         )
 
 

@@ -109,7 +109,8 @@ def main() -> None:
     try:
         try:
             _check_environment()
-            build_app(subcommand)()
+            # Click would also expand wildcards and variables in a prompt or in a tensor's name. See `Subcommand`.
+            build_app(subcommand)(windows_expand_args=False)
         finally:
             sys.stdout.flush()  # Flush here so that a write error is reported below.
     except (Exception, ExceptionGroup, KeyboardInterrupt) as error:

@@ -22,6 +22,7 @@ from typer.core import TyperCommand
 
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files.hub import is_remote_dataset
+from spikemesh.utils.system.terminal import expand_argument
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
@@ -82,22 +83,29 @@ class Subcommand(TyperCommand):
         return items
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        original_args = [*args]  # Click consumes the list.
-        remaining: list[str] = super().parse_args(ctx, args)
         if ctx.resilient_parsing:  # A shell is completing an unfinished line.
-            return remaining
-        # Parse again to get the raw strings, because after conversion an empty path looks like ".".
-        raw_values, _, _ = self.make_parser(ctx).parse_args(args=original_args)
+            return [*super().parse_args(ctx, args)]
+        paths = self._find_paths(ctx, args)
+        expanded = [word for text in args for word in expand_argument(text, is_path=text in paths)]
+        remaining: list[str] = super().parse_args(ctx, expanded)
+        if "" in paths:  # After conversion, an empty path looks like ".".
+            raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=paths[""])
         for parameter in self.params:
-            is_path = takes_path(parameter)
-            if is_path and "" in _as_sequence(raw_values.get(parameter.name or "")):
-                raise typer.BadParameter(EMPTY_PATH_ERROR, ctx=ctx, param=parameter)
             for value in _as_sequence(ctx.params.get(parameter.name or "")):
                 is_remote = parameter.metavar == DATASET_METAVAR and is_remote_dataset(str(value))
-                problem = find_problem(value, is_path=is_path and not is_remote)
+                problem = find_problem(value, is_path=takes_path(parameter) and not is_remote)
                 if problem:
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
+
+    def _find_paths(self, ctx: Any, args: list[str]) -> dict[object, Any]:
+        """Return the paths among `args` as they were typed, each with its parameter."""
+        raw_values, _, _ = self.make_parser(ctx).parse_args(args=[*args])  # Click consumes the list.
+        paths = {}
+        for parameter in filter(takes_path, self.params):
+            for value in _as_sequence(raw_values.get(parameter.name or "")):
+                paths[value] = parameter
+        return paths
 
 
 def takes_path(parameter: Any) -> bool:

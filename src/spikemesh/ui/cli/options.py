@@ -30,7 +30,7 @@ DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
     "tables (.jsonl, .json, .parquet or .arrow). "
     "hf:OWNER/NAME[:CONFIG] streams a Hugging Face dataset. An HTTPS or public S3 URL may have a range of numbers, "
-    "as in 'https://example.org/part-{000..031}.parquet', with the quotes."
+    'as in "https://example.org/part-{000..031}.parquet", with the quotes.'
 )
 DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 

@@ -19,7 +19,7 @@ from types import FrameType
 
 from spikemesh.ui.cli.streams import discard_output
 from spikemesh.utils.system.process import HANGUP_SIGNAL, USER_SIGNAL, signal_main_thread
-from spikemesh.utils.system.terminal import is_terminal, protect_from_console, wait_for_eof
+from spikemesh.utils.system.terminal import enable_escapes, is_terminal, protect_from_console, wait_for_eof
 
 INTERRUPTED_EXIT_CODE = 130
 
@@ -45,6 +45,7 @@ class GracefulShutdown:
         self._requested_s = 0.0
         self._stop: Callable[[], object] = lambda: sys.exit(0)  # There is nothing to clean up before the node starts.
         self._terminals = [fd for fd in (1, 2) if is_terminal(fd)]
+        self._clear_line = b"\r\x1b[K" if enable_escapes(sys.stderr) else b""  # It erases the status line.
 
     def handle_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Start the shutdown on the first signal, and exit immediately on a repeated one."""
@@ -54,10 +55,9 @@ class GracefulShutdown:
             for fd in self._terminals:
                 if not is_terminal(fd):  # The terminal was closed, so writing to it would fail.
                     discard_output(fd)
-            clear_line = "\r\x1b[K" if 2 in self._terminals else ""  # Erase the status line.
-            message = f"{clear_line}shutting down… (press Ctrl-C again to exit immediately)\n"
-            with contextlib.suppress(OSError):  # Use os.write because the signal may have interrupted a print call.
-                os.write(2, message.encode(sys.stderr.encoding or "ascii", "replace"))
+            # The signal may have interrupted a print call, so use os.write. It can show only ASCII on every console.
+            with contextlib.suppress(OSError):
+                os.write(2, self._clear_line + b"shutting down... (press Ctrl-C again to exit immediately)\n")
             self._stop()
         elif signal_number in STOP_SIGNALS and time.monotonic() >= self._requested_s + DEBOUNCE_S:
             os._exit(INTERRUPTED_EXIT_CODE)

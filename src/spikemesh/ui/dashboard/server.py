@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import hmac
 import ipaddress
 import math
@@ -97,7 +96,7 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
     with _listen(host, DEFAULT_PORTS if bind is None else (int(port),)) as listener:
         query = "" if token is None else f"?token={token}"
         url = f"http://{socket.gethostname() if host in ('0.0.0.0', '[::]') else host}:{listener.getsockname()[1]}/"
-        thread = threading.Thread(target=server.run, args=([listener],), name="spikemesh dashboard", daemon=True)
+        thread = threading.Thread(target=_run_server, args=(server, listener), name="spikemesh dashboard", daemon=True)
         thread.start()
         try:
             yield url + query
@@ -105,6 +104,12 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
             stopping.set()
             server.should_exit = True
             thread.join()
+
+
+def _run_server(server: uvicorn.Server, listener: socket.socket) -> None:
+    # The default event loop of Windows stops listening for good if a client resets a connection before it is accepted.
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(server.serve([listener]))
 
 
 def _make_bounded_protocol() -> type[asyncio.Protocol]:
@@ -136,7 +141,7 @@ def check_access(bind: str | None, token: str | None) -> tuple[str, str]:
     if token is None and not _is_loopback(host):
         raise ValueError(
             f"other machines could reach a dashboard on {host}, so it needs a token. Set SPIKEMESH_DASHBOARD_TOKEN to "
-            "a secret, such as the output of `openssl rand -hex 16`, or use an SSH tunnel to the default address"
+            "a secret, such as 32 random letters and digits, or use an SSH tunnel to the default address"
         )
     if token is not None and not TOKEN_PATTERN.fullmatch(token):
         raise ValueError("the dashboard's token must have at least 16 characters, all of them letters, digits, - or _")
@@ -148,7 +153,7 @@ def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
     try:
         return socket.create_server((host.strip("[]"), ports[0]), family=family)
     except OSError as error:
-        if error.errno == errno.EADDRINUSE and ports[1:]:
+        if ports[1:]:  # The port is in use, or Windows has reserved it.
             return _listen(host, ports[1:])
         reason = (error.strerror or "").partition(" (")[0]
         raise SpikemeshError(

@@ -16,7 +16,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.utils.system.files import read_file, remove_file
-from spikemesh.utils.system.process import OWN_SESSION
+from spikemesh.utils.system.process import OWN_SESSION, kill_python
 
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 30.0
@@ -83,7 +83,7 @@ class NodeProcess:
     def kill(self) -> None:
         """Kill the process, which gives it no chance to save its state."""
         if self._process is not None:
-            self._process.kill()
+            kill_python(self._process)
             self._reap()
 
     def request_stop(self) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from spikemesh.ui.display.formatting import format_compact, format_log_time, sanitize_line
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system.terminal import enable_escapes
 from spikemesh.utils.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
@@ -116,10 +117,11 @@ def show_progress(*, hidden: bool = False) -> Iterator[Progress]:
     """Show progress during the block: a bar on a terminal, lines otherwise, or nothing if `hidden`."""
     if hidden:
         yield SILENT
-    elif sys.stderr.isatty():
+    elif enable_escapes(sys.stderr):
         from rich.console import Console
 
-        with show_progress_bars(Console(stderr=True)) as progress:
+        # Rich would mistake a console for an old one if stdout is redirected.
+        with show_progress_bars(Console(stderr=True, legacy_windows=False)) as progress:
             yield progress
     else:
         with show_progress_lines() as lines:
@@ -167,7 +169,7 @@ def show_progress_bars(console: Console, clock: Clock = time.monotonic) -> Itera
     )
     # With `redirect_stdout`, Rich captures everything printed to stdout and shows it above the bar. A pipe or a file
     # connected to stdout would then receive nothing, so redirect only if stdout is a terminal.
-    redirect = sys.stdout.isatty()
+    redirect = enable_escapes(sys.stdout)
     display = rich_bars.Progress(*columns, console=console, transient=True, redirect_stdout=redirect, get_time=clock)
     with display:
         yield BarProgress(display)

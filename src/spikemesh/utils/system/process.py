@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import signal
@@ -10,9 +11,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from spikemesh.utils.system.linux import read_proc
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+INTERRUPT_POLL_S = 0.25
+"""The timeout of a long wait in the main thread. On Windows, Ctrl-C has no effect until a wait for a lock returns."""
 
 if sys.platform == "win32":
     HANGUP_SIGNAL = signal.SIGBREAK
@@ -80,6 +87,13 @@ def treat_termination_as_interrupt() -> None:
             signal.signal(number, signal.default_int_handler)
 
 
+def wait_interruptibly(future: Future[Any]) -> None:
+    """Wait until `future` is done, in a way that Ctrl-C can interrupt on all systems."""
+    while not future.done():
+        with contextlib.suppress(TimeoutError):
+            future.exception(INTERRUPT_POLL_S)
+
+
 def signal_main_thread() -> None:
     """Send `USER_SIGNAL` to this process. Its handler runs in the main thread."""
     if sys.platform == "win32":
@@ -92,6 +106,22 @@ def run_after_fork(action: Callable[[], object]) -> None:
     """Have every forked child of this process call `action`. Windows cannot fork."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=action)
+
+
+def kill_python(process: subprocess.Popen[Any]) -> None:
+    """Kill a child that runs `sys.executable`, and wait until its files are closed.
+
+    In a virtual environment on Windows, that program is only a launcher. The interpreter is the launcher's child.
+    """
+    if sys.platform == "win32" and process.poll() is None:
+        import psutil
+
+        with contextlib.suppress(psutil.NoSuchProcess):
+            for interpreter in psutil.Process(process.pid).children():
+                interpreter.kill()
+                interpreter.wait()
+    process.kill()
+    process.wait()
 
 
 def describe_exit_code(code: int) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import glob
 import io
 import os
 import re
@@ -12,6 +13,7 @@ import shlex
 import stat
 import sys
 import time
+from typing import TextIO
 
 if sys.platform == "win32":
     from spikemesh.utils.system import windows
@@ -29,6 +31,18 @@ def quote_argument(text: str) -> str:
     return '"' + re.sub(r"(\\+)$", r"\1\1", text) + '"'
 
 
+def expand_argument(text: str, *, is_path: bool) -> list[str]:
+    """Expand `~/` in an argument, and wildcards in a path, if the shell has not. Those of Windows do neither."""
+    if sys.platform != "win32":
+        return [text]
+    if text.startswith(("~/", "~\\")):
+        text = os.path.expanduser(text)  # noqa: PTH111  It never raises.
+    if not is_path or not re.search(r"[*?]", text):
+        return [text]
+    pattern = text.replace("[", "[[]")  # Unlike the wildcards, a bracket may be part of a name.
+    return sorted(glob.glob(pattern)) or [text]  # noqa: PTH207  `Path.glob` takes no absolute pattern.
+
+
 def is_terminal(fd: int) -> bool:
     """Return whether a descriptor leads to a terminal, where a person can answer."""
     if sys.platform == "win32":
@@ -43,6 +57,15 @@ def can_prompt() -> bool:
     if sys.platform != "win32":
         with contextlib.suppress(OSError):  # A job in the background would be suspended as soon as it reads.
             return os.tcgetpgrp(0) == os.getpgrp()
+    return True
+
+
+def enable_escapes(stream: TextIO) -> bool:
+    """Return whether `stream` is a terminal that obeys ANSI escape sequences. A Windows console is asked to do so."""
+    if not stream.isatty() or os.environ.get("TERM") == "dumb":
+        return False
+    if sys.platform == "win32":
+        return windows.enable_escapes(stream)
     return True
 
 

@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from ctypes import wintypes
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TextIO, TypeVar
 
 from spikemesh.utils.system.paths import is_link
 
@@ -54,6 +54,7 @@ LOCKFILE_FAIL_IMMEDIATELY = 1
 LOCKFILE_EXCLUSIVE_LOCK = 2
 FSCTL_SET_SPARSE = 0x900C4
 CTRL_CLOSE_EVENT = 2
+ENABLE_VIRTUAL_TERMINAL_PROCESSING = 0x4
 ENABLE_QUICK_EDIT_MODE = 0x40
 ENABLE_EXTENDED_FLAGS = 0x80
 CURRENT_PROCESS_TOKEN = -4
@@ -230,6 +231,18 @@ def count_pipe_bytes(fd: int) -> int:
 def is_console(fd: int) -> bool:
     """Return whether `fd` is a terminal. `os.isatty` would also say so of the null device."""
     return bool(_kernel32.GetConsoleMode(_get_handle(fd), ctypes.byref(wintypes.DWORD())))
+
+
+def enable_escapes(stream: TextIO) -> bool:
+    """Have a console interpret escape sequences instead of showing them. Return False if it cannot, or is none."""
+    mode = wintypes.DWORD()
+    try:
+        console = _get_handle(stream.fileno())
+        _call(_kernel32.GetConsoleMode, console, ctypes.byref(mode))
+        _call(_kernel32.SetConsoleMode, console, mode.value | ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+    except OSError:
+        return False
+    return True
 
 
 @ctypes.WINFUNCTYPE(wintypes.BOOL, wintypes.DWORD)  # type: ignore[untyped-decorator]

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import signal
-import threading
+import time
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -16,6 +15,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options
 from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, NODE_ARGUMENT, require_new_file, start_dashboard
 from spikemesh.ui.cli.render.text import escape_name
+from spikemesh.utils.system.process import INTERRUPT_POLL_S, treat_termination_as_interrupt
 
 _report_option = partial(typer.Option, rich_help_panel="Save a report")
 
@@ -68,6 +68,7 @@ def dashboard(
 
 
 def _wait_for_stop_signal() -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    treat_termination_as_interrupt()
     with contextlib.suppress(KeyboardInterrupt):
-        threading.Event().wait()
+        while True:
+            time.sleep(INTERRUPT_POLL_S)

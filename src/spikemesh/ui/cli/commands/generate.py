@@ -231,7 +231,8 @@ def _read_lines(path: Path) -> Iterator[bytes]:
                 line.decode()
             except UnicodeDecodeError as error:
                 raise DataError(f"line {number} of {path} is not valid UTF-8.", hint="Save it as UTF-8.") from error
-            yield line.removesuffix(b"\n").removesuffix(b"\r")
+            # PowerShell may start a pipe with a byte order mark.
+            yield line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
 
 
 def _stream_text(prompt: bytes, completion: Iterator[int]) -> int:

@@ -20,6 +20,7 @@ import typer
 from spikemesh.errors import ModerationError
 from spikemesh.run.admin.outcome import GuestWork, Outcome
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
+from spikemesh.utils.system.terminal import is_terminal
 from spikemesh.utils.units import (
     ID_DIGITS,
     format_count,
@@ -48,7 +49,7 @@ def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool
         print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
     if not will_ask:
         return not dry_run
-    if not sys.stdin.isatty():
+    if not is_terminal(0):
         raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
     try:
         return typer.confirm("Continue?", err=True)

@@ -7,7 +7,6 @@ rereads the statistics in the node's folder every second.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import sys
 import threading
@@ -20,6 +19,7 @@ from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.monitor.event_log import encode_event
 from spikemesh.swarm.events import Listener
 from spikemesh.ui.cli.render.text import escape_lines, escape_name
+from spikemesh.utils.system.terminal import enable_escapes
 from spikemesh.utils.units import quote_path
 
 CLEAR_LINE = "\r\x1b[K"
@@ -78,7 +78,7 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
         yield lambda event: _write(encode_event(event).decode())
     elif quiet:
         yield lambda event: None
-    elif sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
+    elif enable_escapes(sys.stdout):
         with _print_with_status_line(folder) as show:
             yield filter_events(show)
     else:

@@ -10,6 +10,7 @@ import faulthandler
 import logging
 import os
 import shutil
+import signal
 import sys
 import traceback
 from collections.abc import Iterator
@@ -35,6 +36,7 @@ from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Req
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.utils.hardware import get_device_name
 from spikemesh.utils.system.memory import keep_freed_memory
+from spikemesh.utils.system.terminal import use_utf8_streams
 from spikemesh.utils.units import format_bytes
 
 GPU_PRESET = "1b"
@@ -220,6 +222,8 @@ class _WarningHandler(logging.Handler):
 
 def main() -> None:
     faulthandler.enable(all_threads=False)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # On Windows, the parent notices Ctrl-C only when this process ends.
+    use_utf8_streams()
     keep_freed_memory()  # `join` does this too, and it changes the speed of a CPU.
     channel = Channel(os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # What libraries print must not end up within a message.

@@ -19,7 +19,7 @@ import msgspec
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.utils.progress import Progress
-from spikemesh.utils.system.process import describe_exit_code
+from spikemesh.utils.system.process import describe_exit_code, kill_python
 
 CHILD_ARGUMENTS = "-P", "-m", "spikemesh.ui.cli.commands.doctor.bench_parts"
 """With -P, a file in the working directory cannot hide a module."""
@@ -106,7 +106,7 @@ def run_in_process(request: Request, add_row: Callable[[Row], None], progress: P
                 _handle_line(line, request.title, add_row, progress)
             child.wait()
         finally:
-            child.kill()  # After Ctrl-C, a child whose kernel hangs would not end by itself.
+            kill_python(child)  # After Ctrl-C, a child whose kernel hangs would not end by itself.
         if child.returncode:
             log.seek(0)
             text = describe_crash(child.returncode, log.read().decode(errors="replace"))
@@ -129,7 +129,7 @@ def _handle_line(line: bytes, title: str, add_row: Callable[[Row], None], progre
 def describe_crash(exit_code: int, log: str) -> str:
     """Say how a child has ended, with its last output and the innermost frames that `faulthandler` has logged."""
     cause = describe_exit_code(exit_code)
-    output, _, stack = log.partition("Fatal Python error")
+    output, _, stack = log.replace("Windows fatal exception", "Fatal Python error").partition("Fatal Python error")
     last_lines = output.strip().splitlines()[-NUM_QUOTED_LINES:]
     frames = [line for line in stack.splitlines() if line.startswith("  File")][:NUM_QUOTED_LINES]
     return "; ".join([cause, *(line.strip()[:MAX_QUOTED_CHARS] for line in last_lines + frames)])

@@ -71,13 +71,14 @@ class Report:
 
 def anonymize(text: str) -> str:
     """Remove the folders from paths, and replace the names of the user and the host. Error messages have all three."""
+    text = re.sub(r"\\+", "/", text)  # Windows' separator, which `repr` doubles.
     # A pattern cannot tell where a path with spaces ends, so the folders that are likely to occur are replaced first.
     package_folder = Path(__file__).parents[4]
     folders = [get_temp_folder().absolute(), Path(sys.prefix), package_folder]
     with suppress(RuntimeError):  # A container may have no home folder.
         folders.append(Path.home())
-    for folder in sorted((str(folder) for folder in folders if folder.name), key=len, reverse=True):
-        text = text.replace(folder, "/...")
+    for folder in sorted((folder.as_posix() for folder in folders if folder.name), key=len, reverse=True):
+        text = re.sub(re.escape(folder), "/...", text, flags=re.IGNORECASE)
     text = _FOLDERS.sub(".../", text)
 
     host = socket.gethostname()

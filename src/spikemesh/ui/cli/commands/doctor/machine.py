@@ -89,13 +89,13 @@ def _measure_disk(folder: Path, sample_bytes: int) -> tuple[float, float]:
     """Return the seconds that a small durable write takes, and the speed of a large write in bytes per second."""
     path = folder / f".spikemesh-doctor-{secrets.token_hex(4)}"
     try:
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         for number in range(NUM_SYNCS):
             write_file_atomic(path, bytes([number]) * 4096)
-        sync_s = (time.monotonic() - start_s) / NUM_SYNCS
-        start_s = time.monotonic()
+        sync_s = (time.perf_counter() - start_s) / NUM_SYNCS
+        start_s = time.perf_counter()
         write_file_atomic(path, bytes(sample_bytes))
-        return sync_s, sample_bytes / (time.monotonic() - start_s)
+        return sync_s, sample_bytes / (time.perf_counter() - start_s)
     finally:
         with contextlib.suppress(OSError):  # If the disk is not writable, the writes above have already raised.
             path.unlink(missing_ok=True)
