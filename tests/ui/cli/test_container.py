@@ -29,13 +29,13 @@ ROOT = Path(__file__).parents[3]
 
 def read_instructions() -> dict[str, str]:
     """Return the arguments of the last occurrence of each Containerfile instruction."""
-    text = (ROOT / "Containerfile").read_text().replace("\\\n", "")
+    text = (ROOT / "Containerfile").read_text("utf-8").replace("\\\n", "")
     return dict(re.findall(r"^([A-Z]+) (.*)$", text, re.MULTILINE))
 
 
 def test_containerfile_installs_wheel_for_non_root_user() -> None:
     instructions = read_instructions()
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     *sources, _ = instructions["COPY"].split()
     assert sources == ["constraints.txt", f"dist/{project['name']}-*.whl"] and (ROOT / "constraints.txt").is_file()
     assert (
@@ -47,7 +47,9 @@ def test_containerfile_installs_wheel_for_non_root_user() -> None:
 
 
 def test_image_has_the_c_compiler_that_triton_needs() -> None:
-    (packages,) = re.findall(r"^RUN .*apt-get install ([^&]*)", (ROOT / "Containerfile").read_text(), re.MULTILINE)
+    (packages,) = re.findall(
+        r"^RUN .*apt-get install ([^&]*)", (ROOT / "Containerfile").read_text("utf-8"), re.MULTILINE
+    )
     assert {"gcc", "libc6-dev"} <= set(packages.split())
 
 
@@ -75,7 +77,7 @@ def test_node_exits_on_sigterm_as_pid_1(tmp_path: Path) -> None:
     command = [*unshare, sys.executable, "-m", program, *words, "--no-train", "--bind", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as outside:
         hang.wait_until((folder / "ticket").exists, lambda: "the node to listen")
-        (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
+        (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text("utf-8").split()
         os.kill(int(first), signal.SIGTERM)
         output, _ = outside.communicate(timeout=HANG_S)
     assert outside.returncode == 0 and "stopped with" in output

@@ -70,8 +70,8 @@ def test_most_recent_relay_is_saved(run: Callable[..., tuple[int, str, str]], tm
         follower.kill()
         follower.start(str(follower.folder.path))
         assert get_relays(follower) == both
-    assert "ticket's relays" in other.log_path.read_text()
-    assert "ticket's relays" not in follower.log_path.read_text()
+    assert "ticket's relays" in other.log_path.read_text("utf-8")
+    assert "ticket's relays" not in follower.log_path.read_text("utf-8")
     assert other.folder.read_config().relay == "none"
 
 

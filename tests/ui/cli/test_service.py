@@ -17,7 +17,7 @@ from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from tests.hang import HANG_S
 from tests.test_docs_examples import ROOT, check_spikemesh_call
 
-GUIDE = (ROOT / "docs" / "how-to" / "volunteer.md").read_text()
+GUIDE = (ROOT / "docs" / "how-to" / "volunteer.md").read_text("utf-8")
 (UNIT,) = re.findall(r"^```ini\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 
 

@@ -256,11 +256,8 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
         assert trained["num_bytes"] > 1.2 * trained["num_tokens"]
     assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text("utf-8")
-    assert not [
-        path
-        for path in (tmp_path / "demo").glob("*/events.jsonl")
-        if Code.OWN_UPDATE_WITHHELD in path.read_text("utf-8")
-    ]
+    logs = [path.read_text("utf-8") for path in (tmp_path / "demo").glob("*/events.jsonl")]
+    assert not any(Code.OWN_UPDATE_WITHHELD in log for log in logs)
     files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
     assert_no_secrets(first, out, again.stdout, again.stderr, *files)
 

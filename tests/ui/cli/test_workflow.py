@@ -46,7 +46,7 @@ def test_from_init_to_merging_and_generating(run: Run, text: Path, tmp_path: Pat
     image = tmp_path / "spikes.svg"
     assert "generated text starts here" in run_ok("generate", "--watch", folders[0], "--length", "3")
     assert str(image) in run_ok("generate", "--watch", models[1], "--length", "3", "-o", image)
-    assert run("generate", "--watch", models[1], "-o", image)[0] == 11 and image.read_text().endswith("</svg>\n")
+    assert run("generate", "--watch", models[1], "-o", image)[0] == 11 and image.read_text("utf-8").endswith("</svg>\n")
 
     exported = models[0]
     merged = tmp_path / "merged.safetensors"

@@ -1,0 +1,53 @@
+"""Run each subcommand once, in a folder with spaces and non-ASCII letters. Nothing is trained."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from spikemesh.ui.cli import SUBCOMMANDS
+from tests.ui.cli.conftest import Run
+
+
+@pytest.mark.long
+def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
+    unused = {*SUBCOMMANDS}
+
+    def run_ok(subcommand: str, *arguments: str | Path) -> str:
+        unused.discard(subcommand)
+        code, out, err = run(subcommand, *arguments)
+        assert code == 0, (subcommand, out, err)
+        return out
+
+    root = tmp_path / "Zoë's 模型"
+    root.mkdir()
+    founder = root / "founder"
+    joiner = root / "joiner"
+    bucket = root / "bucket"
+    loopback = ("--bind", "127.0.0.1:0")
+
+    assert "tiny" in run_ok("plan", "--preset", "tiny")
+    run_ok("init", founder, "--preset", "tiny", "--data", text, "--bucket", bucket)
+    ticket = run_ok("ticket", founder).strip()
+    run_ok("join", ticket, "--folder", joiner, "--bucket", bucket, "--no-train", "--for", "1s", *loopback)
+    run_ok("doctor", joiner, *loopback)
+    run_ok("pause", joiner)
+    run_ok("resume", joiner)
+    assert "模型" in run_ok("config", joiner)
+    assert json.loads(run_ok("status", joiner, "--json"))["digest"]
+    run_ok("admin", "members", founder)
+    run_ok("dashboard", joiner, "--report", root / "report.html")
+
+    models = [root / "founder.safetensors", root / "joiner.safetensors"]
+    run_ok("export", founder, "-o", models[0])
+    run_ok("export", joiner, "-o", models[1])
+    merged = root / "merged.safetensors"
+    run_ok("merge", *models, "-o", merged)
+    run_ok("verify", merged, *models)
+    run_ok("inspect", merged)
+    run_ok("eval", merged, "--data", text / "csv.py")
+    assert run_ok("generate", merged, "--prompt", "Zoë", "--length", "1").startswith("Zoë")
+    run_ok("generate", merged, "--watch", "--length", "1", "-o", root / "spikes.png")
+    assert unused == {"demo"}  # See test_swarm.py.
