@@ -216,7 +216,7 @@ def test_loading_dataset_imports_no_torch() -> None:
 
 
 def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None:
-    text = tmp_path / "my text \udcff"
+    text = tmp_path / ("my text ü" if IS_WINDOWS else "my text \udcff")
     text.write_text("words of my own, again and again\n" * 400)
     spikemesh.create(tmp_path / "library", preset="tiny", data=text)
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)

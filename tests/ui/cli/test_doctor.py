@@ -189,8 +189,7 @@ def test_clock_behind_or_jumping(node: RunFolder) -> None:
 def test_clock_check_ignores_files_that_a_running_node_renames(
     node: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (node.path / "status.json.unfinished").symlink_to("gone")
-    monkeypatch.setattr(Path, "is_file", lambda _: True)  # It was still there at this check.
+    monkeypatch.setattr(Path, "glob", lambda *_: [node.path / "status.json.unfinished"])  # It is gone by now.
     assert machine.check_clock(node.path, time.time() + 1, 0.0).state == "ok"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import shutil
 import stat
 import sys
@@ -25,6 +26,7 @@ from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
 from tests.hang import HANG_S, POLL_S, wait_until
+from tests.machine import IS_WINDOWS
 from tests.run.moderated import (
     LOOPBACK,
     add_update,
@@ -35,6 +37,7 @@ from tests.run.moderated import (
     open_stopped_ledger,
     set_options,
 )
+from tests.support.permissions import is_private
 from tests.support.sim.fixtures import make_delta, make_entry, make_pool_update, peer_id
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
@@ -57,10 +60,6 @@ def get_role(run: spikemesh.Run) -> str | None:
     return (statistics := run.statistics()) and statistics.role
 
 
-def get_mode(path: Path) -> int:
-    return stat.S_IMODE(path.stat().st_mode)
-
-
 # Creating a run
 
 
@@ -69,9 +68,10 @@ def test_init_saves_a_private_admin_key_outside_the_folder(tmp_path: Path, keys:
     (key_path,) = keys.iterdir()
     assert code == 0 and str(key_path) in out and "back it up" in out
     with spikemesh.join(tmp_path / "run", train=False, **LOOPBACK) as node:
-        assert node.admin_key_path == key_path and get_mode(keys) == 0o700
+        assert node.admin_key_path == key_path
+        assert IS_WINDOWS or stat.S_IMODE(keys.stat().st_mode) == 0o700  # There, the profile is private already.
         paths = [key_path, *(node.path / name for name in ("identity.key", "invite.key", "ticket"))]
-        assert [get_mode(path) for path in paths] == [0o600] * 4
+        assert all(map(is_private, paths))
     secret = key_path.read_bytes()
     assert not [path for path in node.path.rglob("*") if path.is_file() and secret in path.read_bytes()]
 
@@ -79,7 +79,8 @@ def test_init_saves_a_private_admin_key_outside_the_folder(tmp_path: Path, keys:
 def test_admin_keys_default_to_the_config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(ADMIN_KEYS_VARIABLE)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    assert get_admin_key_path(bytes(32)).parent == tmp_path / "spikemesh" / "admin-keys"
+    config_folder = Path(os.environ["LOCALAPPDATA"]) if IS_WINDOWS else tmp_path
+    assert get_admin_key_path(bytes(32)).parent == config_folder / "spikemesh" / "admin-keys"
 
 
 @pytest.mark.parametrize("error", [StoreFull("the disk is full"), KeyboardInterrupt()], ids=["error", "ctrl-c"])
@@ -131,7 +132,7 @@ def test_invited_volunteer_joins_and_trains_while_the_admin_is_offline(tmp_path:
         with join_elsewhere(ticket, tmp_path / "alice", data=text) as alice:
             alice.wait(HANG_S)
             wait_until(lambda: get_digest(member) == get_digest(alice), member.statistics)
-        assert get_mode(alice.path / "invite.key") == 0o600
+        assert is_private(alice.path / "invite.key")
         assert admin.sync().is_delivered
     assert [entry.invite for entry in admin.log()] == ["alice"] * 2 and get_digest(admin) == get_digest(alice)
 
