@@ -158,7 +158,7 @@ def _check_own_address(bind: str) -> None:
     host = bind.rpartition(":")[0].strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:  # Under Wine, UDP would accept any address.
             probe.bind((host, 0))
     except OSError as error:
         raise TransportError(f"cannot open a socket on {bind}. Use an address of this machine.") from error

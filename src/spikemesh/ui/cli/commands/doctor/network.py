@@ -78,10 +78,10 @@ class _Address(NamedTuple):
         host, _, port = text.rpartition(":")
         return cls(host.strip("[]"), int(port))
 
-    def open_socket(self) -> socket.socket:
-        """Return an unbound UDP socket of this address's family."""
+    def open_socket(self, kind: socket.SocketKind = socket.SOCK_DGRAM) -> socket.socket:
+        """Return an unbound socket of this address's family, by default for UDP."""
         family = socket.AF_INET6 if ":" in self.host else socket.AF_INET
-        return socket.socket(family, socket.SOCK_DGRAM)
+        return socket.socket(family, kind)
 
 
 async def check_network(
@@ -130,8 +130,9 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
     """Check that a UDP socket can be bound to the node's address."""
     requested = _Address.parse(bind)
     port = requested.port or last_port
-    with requested.open_socket() as probe:
+    with requested.open_socket() as probe, requested.open_socket(socket.SOCK_STREAM) as address_probe:
         try:
+            address_probe.bind((requested.host, 0))  # Under Wine, UDP would accept any address.
             probe.bind((requested.host, port))
         except OSError as error:
             is_reserved = error.errno == errno.EACCES and port > 1023  # Windows sets some ports aside, as for Hyper-V.
