@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from spikemesh.ui.cli import SUBCOMMANDS
+from tests.hang import HANG_S
+from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
 
 
 @pytest.mark.long
 def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
-    unused = {*SUBCOMMANDS}
+    unused = {*SUBCOMMANDS} - {"join"}
 
     def run_ok(subcommand: str, *arguments: str | Path) -> str:
         unused.discard(subcommand)
@@ -31,10 +33,17 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     assert "tiny" in run_ok("plan", "--preset", "tiny")
     run_ok("init", founder, "--preset", "tiny", "--data", text, "--bucket", bucket)
     ticket = run_ok("ticket", founder).strip()
-    run_ok("join", ticket, "--folder", joiner, "--bucket", bucket, "--no-train", "--for", "1s", *loopback)
-    run_ok("doctor", joiner, *loopback)
-    run_ok("pause", joiner)
-    run_ok("resume", joiner)
+    with CliProcess("join", ticket, "--folder", joiner, "--bucket", bucket, "--no-train", *loopback) as node:
+        try:
+            node.read_until("ticket is")
+            run_ok("doctor", joiner, *loopback)
+            run_ok("pause", joiner)
+            run_ok("resume", joiner)
+            run_ok("stop", joiner)
+            node.communicate(timeout=HANG_S)
+        finally:
+            node.kill()
+    assert node.returncode == 0
     assert "模型" in run_ok("config", joiner)
     assert json.loads(run_ok("status", joiner, "--json"))["digest"]
     run_ok("admin", "members", founder)
