@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
 import os
 import shutil
@@ -41,6 +42,11 @@ if IS_WINDOWS:
     import _winapi
 
     del _winapi.CopyFile2  # Wine 8 aborts in this call. Without it, `shutil.copytree` copies the bytes itself.
+
+# Wine starts its desktop process when a program first needs it, as iroh does. If that program is a subprocess, the
+# desktop inherits its pipes, and a test would wait forever for the end of the output.
+if IS_WINDOWS:
+    ctypes.WinDLL("user32").GetDesktopWindow()
 
 # Every run that a test creates has an admin key, which must not end up in the developer's home folder.
 os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")

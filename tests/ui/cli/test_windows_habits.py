@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import spikemesh
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.node_thread import find_node
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.system.process import kill_python
@@ -59,7 +60,9 @@ def test_prompts_may_be_piped_from_powershell(run: Run, monkeypatch: pytest.Monk
 
 @pytest.mark.long
 def test_null_device_is_not_asked_to_confirm(tmp_path: Path) -> None:
-    update = add_update(create_fake_run(tmp_path), 1, make_delta(1))
+    folder = create_fake_run(tmp_path)
+    folder.write_config(NodeConfig(bind="127.0.0.1:0"))
+    update = add_update(folder, 1, make_delta(1))
     command = [sys.executable, "-m", "spikemesh", "admin", "retract", str(tmp_path), update.id.hex()]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=hang.HANG_S)
     assert b"Pass --yes" in result.stderr
