@@ -15,7 +15,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.usage import estimate_usage
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.usage import describe_usage
+from spikemesh.run.usage import GOSSIP_BYTES_PER_DAY, describe_usage
 
 LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
 
@@ -50,8 +50,8 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     assert notice.fields["memory_bytes"] == plan.size.gpu_host_bytes
 
     units = {"MB": 1e6, "GB": 1e9}
-    downloads = re.findall(r"per day, \D*([\d.]+) (\w+) down", notice.text)
-    assert len(downloads) == 2  # Updates, and the dataset.
-    download_bytes = sum(float(number) * units[unit] for number, unit in downloads)
-    assert download_bytes == pytest.approx(plan.timing.download_bytes_per_day, rel=0.15)
+    planned = {"down": plan.timing.download_bytes_per_day, "up": plan.timing.upload_bytes_per_day}
+    for direction, planned_bytes in planned.items():
+        number, unit = re.search(rf"([\d.]+) (\w+) {direction} ", notice.text).groups()
+        assert float(number) * units[unit] - GOSSIP_BYTES_PER_DAY == pytest.approx(planned_bytes, rel=0.1)
     assert "dataset" not in describe_usage(Path("node"), genesis, config, None).text

@@ -26,6 +26,9 @@ from spikemesh.utils.units import format_bytes
 
 DAY_S = 86_400
 
+GOSSIP_BYTES_PER_DAY = 150_000_000
+"""What a node sends, and also receives, to compare its records with those of its peers. Measured among six nodes."""
+
 LOG_BYTES = 20_000_000
 """The event log and the other files whose size does not depend on the model."""
 
@@ -76,7 +79,7 @@ def describe_usage(folder: Path, genesis: Genesis, config: NodeConfig, training:
         "this node will use:",
         f"  disk     up to {format_bytes(disk_bytes)} in {folder}",
         f"  memory   {memory}",
-        f"  traffic  about {format_bytes(first_bytes)} for the model now",
+        f"  traffic  about {format_bytes(first_bytes)} for the model,",
     ]
     lines += [f"           {line}" for line in _describe_traffic(genesis, own, received, num_updates, training)]
     lines.append("to use less, see --keep-gb and --restore-gb (disk), --micro-batch (memory) and --max-mbit (upload)")
@@ -88,27 +91,35 @@ def _describe_traffic(
 ) -> list[str]:
     """Describe the traffic after the first download. A node forwards about as many updates as it receives."""
 
-    def format_traffic(count: float, footprint: Footprint) -> str:
-        return format_bytes((1 + PROTOCOL_OVERHEAD) * min(count, num_updates) * footprint.update_bytes)
+    def count_bytes(count: float, footprint: Footprint) -> float:
+        return (1 + PROTOCOL_OVERHEAD) * min(count, num_updates) * footprint.update_bytes
 
-    rounds_per_day = None
+    own_bytes = 0.0
+    data_bytes = 0.0
     if training is not None and genesis.round_tokens is not None:
-        rounds_per_day = DAY_S * training.tokens_per_s / genesis.round_tokens
-    lines = []
+        own_bytes = count_bytes(DAY_S * training.tokens_per_s / genesis.round_tokens, own)
+        data_bytes = (1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day
     if genesis.is_public:
         pools_per_day = DAY_S / compute_interval_s(own.num_parameters, own.topk_fraction, num_sealers=1)
-        lines.append(f"per day, up to {format_traffic(pools_per_day, received)} down and about as much up")
-        if rounds_per_day is not None:
-            lines.append(f"per day, another {format_traffic(rounds_per_day, own)} up for its own updates")
-    elif rounds_per_day is not None:
-        lines.append(f"per day, {format_traffic(rounds_per_day, own)} down and as much up for each other worker")
+        download_bytes = count_bytes(pools_per_day, received)
+        upload_bytes = download_bytes + own_bytes
+        condition = "if the run has many guests, and less otherwise"
+    elif training is not None:
+        download_bytes = own_bytes
+        upload_bytes = own_bytes
+        condition = f"with one other worker; each further one adds {format_bytes(own_bytes)} each way"
     else:
-        lines.append(f"{format_traffic(1, own)} down and about as much up for each update of a worker")
+        download_bytes = 0.0
+        upload_bytes = 0.0
+        condition = f"and {format_bytes(count_bytes(1, own))} each way for each update of a worker"
+
+    download = format_bytes(GOSSIP_BYTES_PER_DAY + download_bytes + data_bytes)
+    upload = format_bytes(GOSSIP_BYTES_PER_DAY + upload_bytes)
+    dataset = f" ({format_bytes(data_bytes)} of it for the dataset)" if data_bytes else ""
+    lines = [f"then about {download} down{dataset} and {upload} up per day,", condition]
     if training is not None:
-        if training.data_bytes_per_day:
-            data = format_bytes((1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day)
-            lines.append(f"per day, another {data} down for the dataset")
-        lines.append(f"(if a worker trains on {training.tokens_per_s:,.0f} tokens/s; a faster one needs more)")
+        lines.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
     if math.isfinite(num_updates):
-        lines.append(f"all updates of the run's budget come to at most {format_traffic(num_updates, received)}")
+        total = format_bytes(count_bytes(num_updates, received))
+        lines.append(f"all updates in the run's budget together have at most {total}")
     return lines
