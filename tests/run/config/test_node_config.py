@@ -34,18 +34,19 @@ from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in thi
 from tests.volunteers.join import create_fake_run
 
 BIND = "127.0.0.1:0"
+ROOT = Path.cwd().anchor
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]))
 OPTIONS = st.fixed_dictionaries(
     {},
     optional={
-        "data": TEXTS.map(lambda name: f"/{name}"),
+        "data": TEXTS.map(lambda name: ROOT + name),
         "column": TEXTS,
         "allow-private-addresses": st.booleans(),
         "hub-token-for": st.sampled_from(["", "owner/name"]),
         "seed": st.integers(0, (1 << 64) - 1),
         "train": st.booleans(),
-        "bucket": st.lists(st.sampled_from(["/a b", '/"', "/ü"]), max_size=3, unique=True),
+        "bucket": st.lists(st.sampled_from([ROOT + name for name in ("a b", '"', "ü")]), max_size=3, unique=True),
         "keep-gb": st.floats(0, 1e6),
     },
 )
@@ -64,7 +65,7 @@ def test_config_round_trip(tmp_path_factory: pytest.TempPathFactory, options: di
 
 
 def test_non_utf8_path_round_trip() -> None:
-    path = Path("/some folder/x\udcff.txt")
+    path = Path(ROOT, "some folder/x\udcff.txt")
     assert decode_path(encode_path(path)) == path and encode_path(path).isascii()
 
 
@@ -131,14 +132,15 @@ def test_config_command_shows_and_resets_options(
     run: Run,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.chdir("/")
+    monkeypatch.chdir(ROOT)
+    one, two = ROOT + "one", ROOT + "two"
     folder = create_fake_run(tmp_path)
-    folder.write_config(NodeConfig(bucket=("/one", "/two"), relay="http://relay:1", name="Ada"))
+    folder.write_config(NodeConfig(bucket=(one, two), relay="http://relay:1", name="Ada"))
     code, out, _ = run("config", tmp_path, "--unset", "bucket=one/", "--unset", "relay")
-    assert code == 0 and tomllib.loads(out)["bucket"] == ["/two"] and '# relay = ""' in out
-    assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
+    assert code == 0 and tomllib.loads(out)["bucket"] == [two] and '# relay = ""' in out
+    assert folder.read_config() == NodeConfig(bucket=(two,), name="Ada")
     assert (tmp_path / "config.toml").read_text() == to_toml(folder.read_config()) == out
-    reasons = {"relay": "not set", "bucket=/one": "are /two", "buckets": "unknown", "name=Bob": "just name"}
+    reasons = {"relay": "not set", "bucket=/one": f"are {two}", "buckets": "unknown", "name=Bob": "just name"}
     for name, reason in reasons.items():
         code, _, err = run("config", tmp_path, "--unset", name)
         assert code == 2 and reason in err

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
+from datetime import datetime
 
 import pytest
 
@@ -19,16 +18,7 @@ from spikemesh.run.config.parsing import (
 from spikemesh.utils.units import format_tokens
 
 HOUR_S = 3600.0
-MIDNIGHT_S = 20 * 24 * HOUR_S
-
-
-@pytest.fixture
-def utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setenv("TZ", "UTC")
-    time.tzset()
-    yield
-    monkeypatch.undo()
-    time.tzset()
+MIDNIGHT_S = datetime(2021, 1, 21).timestamp()  # In local time.
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200)])
@@ -50,7 +40,6 @@ def test_parse_hours_rejects_invalid_text(text: str) -> None:
         parse_hours(text)
 
 
-@pytest.mark.usefixtures("utc")
 @pytest.mark.parametrize("text", ["22-7", "7-22", "0-24", "12:30-13", "22-7,12:30-13", "0-1,1-2", "23:59-0"])
 def test_find_next_start_for_every_minute(text: str) -> None:
     """Compare with a reference that marks each minute of the day."""
@@ -68,7 +57,6 @@ def test_find_next_start_for_every_minute(text: str) -> None:
         assert find_next_start(parse_hours(text), MIDNIGHT_S + 60.0 * minute) == expected
 
 
-@pytest.mark.usefixtures("utc")
 def test_timestamp_includes_the_date_of_another_day() -> None:
     assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + HOUR_S) == "00:00"
     assert format_timestamp(MIDNIGHT_S, MIDNIGHT_S + 24 * HOUR_S) == "21 Jan 00:00"
