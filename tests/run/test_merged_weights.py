@@ -21,6 +21,7 @@ from spikemesh.swarm.ledger import chunks
 from spikemesh.swarm.store import get_blob_path, view
 from spikemesh.swarm.store.database import OPEN_DATABASES
 from tests.hang import HANG_S, wait_until
+from tests.machine import IS_WINDOWS
 from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
 from tests.support.budget import TINY_ROUND
 
@@ -29,7 +30,8 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    path = tmp_path / "a node?#%"  # These characters are special in SQLite's URIs.
+    # These characters are special in SQLite's URIs. Windows forbids the question mark.
+    path = tmp_path / ("a node#%" if IS_WINDOWS else "a node?#%")
     create_run(path)
     return path
 

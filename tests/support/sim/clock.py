@@ -35,6 +35,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._time_selector = _JumpingSelector()
         super().__init__(self._time_selector)
+        self._clock_resolution = 1e-9  # Timers fire this much early. It would be 16 ms on Windows.
 
     def time(self) -> float:
         return self._time_selector.now_s

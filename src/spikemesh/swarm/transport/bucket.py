@@ -17,6 +17,7 @@ import errno
 import heapq
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import PurePath
 from typing import Any
 
 import fsspec
@@ -61,12 +62,13 @@ class Bucket:
                 "folder, or a URL such as s3://name/folder."
             )
         _, is_url, path = url.partition("://")
-        if isinstance(file_system, LocalFileSystem) and is_url and not path.startswith(("/", "~")):
+        is_local = isinstance(file_system, LocalFileSystem)
+        is_absolute = path.startswith(("/", "~")) or PurePath(path).is_absolute()
+        if is_local and is_url and not is_absolute:
             raise ValueError(
                 f"the bucket {url} would be another folder whenever the node starts in another directory. Pass the "
                 "folder as a plain path, such as ./shared."
             )
-        is_local = isinstance(file_system, LocalFileSystem)
         self._store = FolderStore(root) if is_local else _FsspecStore(file_system, root.rstrip("/"))
 
     def __str__(self) -> str:
