@@ -144,6 +144,7 @@ class Block(nn.Module):
         self.w_in = BlockLinear(config.d_model, 2 * config.d_ff if config.gate else config.d_ff, config.num_groups)
         self.hidden = LIF(num_hidden, config.max_event)
         self.w_out = BlockLinear(num_hidden, config.d_model, config.num_groups)
+        # transformers 5.0 loads these indices as floats, so `forward` converts them back.
         self.register_buffer("input_shuffle", torch.arange(config.d_model))
         self.register_buffer("hidden_shuffle", torch.arange(num_hidden))
         self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_model], "hidden": [num_hidden]}
@@ -157,7 +158,7 @@ class Block(nn.Module):
         state = dict(state)
         x, state["conv"] = self.conv(norm(self.config, u), state["conv"])
         a, state["input"] = self.input(x, state["input"])
-        a = a[:, self.input_shuffle]
+        a = a[:, self.input_shuffle.long()]
 
         x = self.w_in(a)
         if self.config.gate:
@@ -169,7 +170,7 @@ class Block(nn.Module):
             x = torch.cat([x, norm(self.config, recalled)], 1)
         h, state["hidden"] = self.hidden(x, state["hidden"])
 
-        return u + self.w_out(h[:, self.hidden_shuffle]), state
+        return u + self.w_out(h[:, self.hidden_shuffle.long()]), state
 
 
 class Head(nn.Module):
