@@ -50,8 +50,8 @@ def list_subcommands(help_text: str) -> str:
 
 def test_help_lists_the_subcommands(run: Run) -> None:
     assert list_subcommands(run("--help")[1]) == (
-        "demo plan init join ticket admin status dashboard pause resume config generate eval export merge verify "
-        "inspect doctor"
+        "demo plan init join ticket admin status dashboard pause resume stop config generate eval export merge "
+        "verify inspect doctor"
     )
     assert list_subcommands(run("admin", "--help")[1]) == "invite budget sealer members log ban retract rollback sync"
 
