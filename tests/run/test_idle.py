@@ -14,6 +14,7 @@ import pytest
 from spikemesh.run.idle import BUSY_CORES, HOLD_PERIOD_S, HOLD_S, QUIET_S, SAMPLE_PERIOD_S, IdleDetector
 from spikemesh.utils.system import activity
 from spikemesh.utils.system.activity import CpuMeter, GpuMeter
+from tests.machine import IS_WINDOWS
 
 GAME_S = range(100, 400)
 END_S = 600
@@ -113,7 +114,7 @@ def test_missing_gpu_looks_unused() -> None:
 
 WORK_S = 0.3
 WORKER = """
-import sys, time
+import os, sys, time
 from spikemesh.utils.system.process import lower_priority
 lower_priority(int(sys.argv[1]))
 print(flush=True)
@@ -121,7 +122,7 @@ for line in sys.stdin:
     end_s = time.process_time() + float(line)
     while time.process_time() < end_s:
         sum(range(100_000))
-    print(flush=True)
+    print(os.getpid(), flush=True)
 """
 
 
@@ -133,12 +134,17 @@ def test_cpu_meter_ignores_own_and_low_priority_processes(
     """The processes are real. The machine's total is not, because other tests run at the same time."""
     total_s = 0.0
     monkeypatch.setattr(activity, "_read_total_s", lambda: total_s)
+    user_s: dict[int, float] = {}
+    if IS_WINDOWS:  # Wine answers with the caller's own times, whichever process is asked for.
+        monkeypatch.setattr(
+            psutil.Process, "cpu_times", lambda process: SimpleNamespace(user=user_s.get(process.pid, 0.0), system=0.0)
+        )
     is_low = niceness > 0 or activity._has_low_priority(psutil.Process())
     with start_worker(0) as bystander, start_worker(niceness) as worker:
         meter = CpuMeter(None if is_own else bystander.pid)
         worker.stdin.write(f"{WORK_S}\n")
         worker.stdin.flush()
-        worker.stdout.readline()
+        user_s[int(worker.stdout.readline())] = WORK_S
         total_s = 10.0 + (0.0 if is_low and sys.platform == "linux" else WORK_S)
         expected_s = 10.0 + (0.0 if is_own or is_low else WORK_S)
         assert meter.measure_s() == pytest.approx(expected_s, abs=WORK_S / 2)

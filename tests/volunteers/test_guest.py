@@ -28,6 +28,7 @@ from spikemesh.utils.system.power import POWER_VARIABLE
 from tests import hang
 from tests.hang import HANG_S
 from tests.machine import needs_posix
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 from tests.volunteers.join import create_fake_run
 
 SPIKEMESH = sys.executable, "-m", "spikemesh"
@@ -45,12 +46,6 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def ticket(tmp_path: Path) -> Iterator[str]:
     with spikemesh.join(create_fake_run(tmp_path / "founder").path, train=False, bind="127.0.0.1:0") as founder:
         yield founder.ticket
-
-
-def call(*arguments: str | Path) -> str:
-    result = subprocess.run([*SPIKEMESH, *arguments], capture_output=True, encoding="utf-8", timeout=HANG_S)
-    assert result.returncode == 0, result.stderr
-    return result.stdout
 
 
 @contextmanager
@@ -131,15 +126,15 @@ def test_prompt_asks_until_a_pool_can_credit_the_name(
 
 
 @pytest.mark.long
-def test_volunteer_needs_no_path(ticket: str, nodes: Path, tmp_path: Path) -> None:
+def test_volunteer_needs_no_path(ticket: str, nodes: Path, tmp_path: Path, run: Run) -> None:  # noqa: F811
     outputs = []
     keys = set()
-    for day, arguments in enumerate([(ticket, *FOLLOW), (ticket,), ()]):
+    for day, arguments in enumerate([(ticket, *FOLLOW), ()]):
         cwd = tmp_path / f"day {day}"
         cwd.mkdir()
         with start_join(*arguments, cwd=cwd) as node:
             outputs.append(read_until(node, "does not train"))
-            assert "the node has stopped" in call("stop")
+            assert "the node has stopped" in run("stop")[1]
             (folder,) = nodes.iterdir()
             assert not is_locked(folder)
             assert "stopped with" in node.stdout.read() and node.wait(HANG_S) == 0
@@ -147,10 +142,11 @@ def test_volunteer_needs_no_path(ticket: str, nodes: Path, tmp_path: Path) -> No
         assert not any(cwd.iterdir())
     assert len(keys) == 1 and RunFolder(folder).read_config().name == ""
     assert outputs[0].index("this node will use") < outputs[0].index("downloading the initial weights")
-    assert "this node will use" not in outputs[1] + outputs[2]
-    assert "is not running" in call("stop") and "stopped" in call("status")
-    call("pause")
-    assert RunFolder(folder).read_pause() is not None
+    assert "this node will use" not in outputs[1]
+    with spikemesh.join(ticket) as again:
+        assert again.path == folder
+    assert "is not running" in run("stop")[1] and "stopped" in run("status")[1]
+    assert run("pause")[0] == 0 and RunFolder(folder).read_pause() is not None
 
 
 @pytest.mark.long
@@ -170,10 +166,10 @@ def test_stop_ends_a_node_of_the_python_api(ticket: str) -> None:
         stop.stop_node(find_default_folder())
         with pytest.raises(SpikemeshError, match="the node stopped"):
             connecting.result()
-    with spikemesh.join(ticket, train=False, bind="127.0.0.1:0") as run:
+    with spikemesh.join(ticket, train=False, bind="127.0.0.1:0") as node:
         stop.stop_node(find_default_folder())
         with pytest.raises(SpikemeshError, match="the node stopped"):
-            run.wait()
+            node.wait()
 
 
 @pytest.mark.long
@@ -215,9 +211,9 @@ def test_real_worker_stays_within_its_statement_and_pauses_on_battery(
     monkeypatch.setenv("WAKEPY_FAKE_SUCCESS", "1")
     monkeypatch.setattr("spikemesh.run.pause.BATTERY_PERIOD_S", 0.0)
     events: list[Notice] = []
-    run = spikemesh.create(tmp_path / "founder", preset="tiny", tokens="1B")
+    created = spikemesh.create(tmp_path / "founder", preset="tiny", tokens="1B")
     with (
-        spikemesh.join(run, train=False, bind="127.0.0.1:0") as founder,
+        spikemesh.join(created, train=False, bind="127.0.0.1:0") as founder,
         spikemesh.join(
             founder.ticket, bind="127.0.0.1:0", options={"pause-on-battery": True}, on_event=events.append
         ) as worker,

@@ -46,7 +46,7 @@ class CpuMeter:
             processes += filter(_has_low_priority, psutil.process_iter())
         ignored_s = {}
         for process in processes:
-            with contextlib.suppress(psutil.Error):  # It may have just ended.
+            with contextlib.suppress(psutil.Error, OSError):  # It may have just ended.
                 ignored_s.update(_read_process_s(process))
         return ignored_s
 
@@ -72,7 +72,7 @@ def _read_process_s(process: Any) -> dict[int, float]:
 def _has_low_priority(process: Any) -> bool:
     try:
         priority = process.nice()
-    except psutil.Error:
+    except (psutil.Error, OSError):
         return False
     if sys.platform == "win32":
         return priority in (psutil.BELOW_NORMAL_PRIORITY_CLASS, psutil.IDLE_PRIORITY_CLASS)
