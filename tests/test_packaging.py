@@ -37,7 +37,7 @@ BASE = {Requirement(line).name for line in PROJECT["dependencies"]}
 
 def test_every_imported_package_is_declared_exactly_once() -> None:
     extras = (name for extra, names in EXTRAS.items() if extra != "dev" for name in names)
-    declared = [name.replace("-", "_") for name in (*BASE, *extras)]
+    declared = [name.replace("nvidia-ml-py", "pynvml").replace("-", "_") for name in (*BASE, *extras)]
     assert len(declared) == len(set(declared))
     assert set(declared) >= {name for layer in LAYERS.values() for name in layer.packages | layer.lazy_packages}
     assert LAYERS["checkpoint"].packages <= {name.replace("-", "_") for name in BASE}

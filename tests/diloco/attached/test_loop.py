@@ -20,6 +20,8 @@ import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.errors import StoreBusy, StoreFull, TicketError
 from spikemesh.notices import Code
+from spikemesh.run.node_thread import find_node
+from spikemesh.run.stop import stop_node
 from spikemesh.swarm.ledger.ledger import Ledger
 from tests import hang
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
@@ -314,6 +316,17 @@ def test_pause_does_not_stop_the_loop(tmp_path: Path) -> None:
         assert len(swarm.run.log()) <= 1
         trained = loop.weights
     assert get_relative_error(loop.weights, trained) < QUANTIZATION_ERROR
+
+
+def test_stopped_node_does_not_stop_the_loop(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    loop = Loop()
+    with loop.attach(tmp_path):
+        loop.train(1)
+        stop_node(tmp_path)
+        hang.wait_until(lambda: find_node(tmp_path) is None, lambda: "the node's thread to end")
+        before = loop.weights
+        loop.train(10)
+    assert not torch.equal(loop.weights, before) and find_logged(caplog, Code.TRAINING_WITHOUT_NODE)
 
 
 def test_full_disk_keeps_the_training_and_is_raised_on_exit(

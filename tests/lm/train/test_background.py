@@ -330,6 +330,21 @@ def test_rollback_during_publishing_restarts_from_the_kept_weights(
     assert session.trainer._optimizer.num_steps == CONFIG.num_steps
 
 
+def test_pause_frees_the_cached_gpu_memory(make_session: MakeSession, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Freeing it during training would slow down the next step, so only the pause may."""
+    session = make_session()
+    freed_at_steps = []
+
+    def empty_cache() -> None:
+        freed_at_steps.append(session.trainer.learner.step)
+        session.pause_reason = None
+
+    monkeypatch.setattr(torch.cuda, "empty_cache", empty_cache)
+    session.actions[1] = lambda: setattr(session, "pause_reason", USER_PAUSE)
+    session.run()
+    assert freed_at_steps == [2]
+
+
 def test_pause_stops_the_loop_but_not_the_publishing(make_session: MakeSession) -> None:
     session = make_session()
     session.actions[CONFIG.inner_steps] = lambda: setattr(session, "pause_reason", USER_PAUSE)
