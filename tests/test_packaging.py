@@ -183,7 +183,8 @@ def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path],
 @pytest.mark.long
 def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path: Path) -> None:
     hint = "In the spikemesh source folder, run: pip install"
-    both = f'this needs iroh, fsspec, cryptography and torch, which are not installed. {hint} ".[node,train]"\n'
+    packages = "iroh, fsspec, cryptography, torch, wakepy and pynvml"
+    both = f'this needs {packages}, which are not installed. {hint} ".[node,train]"\n'
     result = run(bare / "spikemesh", "join", "TICKET")
     assert result.returncode == 1 and result.stderr == f"spikemesh: {both}"
     result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
