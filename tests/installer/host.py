@@ -9,7 +9,7 @@ import threading
 import tomllib
 import zipfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -67,6 +67,10 @@ def serve(folder: Path) -> Iterator[Host]:
     folder.mkdir(exist_ok=True)
 
     class Handler(SimpleHTTPRequestHandler):
+        def handle(self) -> None:
+            with suppress(ConnectionError):  # uv hangs up once it has read a wheel's metadata.
+                super().handle()
+
         def log_message(self, *_: object) -> None:
             host.requests.append(self.path)
 

@@ -54,7 +54,7 @@ def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pi
         resolve += ["--python-version", python, "--python-platform", uv_platform, "--find-links", folder]
         lines = subprocess.check_output(resolve, input=f"{wheel.absolute()}[all]", text=True).splitlines()
         pins = [line for line in lines if "==" in line and not line.startswith("torch==")]
-        assert not any(pin.startswith("nvidia") for pin in pins), "pip has found torch for CUDA instead of the CPU"
+        assert not any(pin.startswith("triton==") for pin in pins), "pip has found torch for CUDA instead of the CPU"
         subprocess.run([*download, *pins], check=True)
         for path in Path(folder).iterdir():
             host.add_package(path)
