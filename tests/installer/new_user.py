@@ -103,7 +103,7 @@ def main(wheel: Path, work: Path) -> None:
         ticket = organizer.ticket_path.read_text().strip()
         typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"
         variables = {"HOME": str(home), "PATH": str(programs), "SHELL": "/bin/bash", "LANG": "C.UTF-8"}
-        variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", **host.variables}
+        variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", **host.variables}
         terminal = subprocess.Popen(
             ["/bin/bash", "-c", typed], cwd=home, env=variables, stdin=subprocess.DEVNULL, start_new_session=True
         )

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.utils.system.install import format_install_commands
-from tests.hang import HANG_S
+from tests.hang import HANG_S, wait_until
 from tests.installer.host import PINS, Host, serve, write_stand_in_spikemesh
 from tests.installer.new_user import JOIN_OPTIONS, copy_dependencies, publish, run_organizer, wait_for_update
 from tests.support import windows
@@ -35,6 +35,7 @@ for url in filter(lambda argument: argument.startswith("http"), sys.argv):
 NEW_TERMINAL = r"""@echo off
 set "USERPROFILE=%TEST_HOME%"
 set "LOCALAPPDATA=%TEST_HOME%\AppData\Local"
+set "WIN_PD_OVERRIDE_LOCAL_APPDATA=%LOCALAPPDATA%"
 set "TEMP=%LOCALAPPDATA%\Temp"
 set "PATH=C:\windows\system32;%TEST_PROGRAMS%;%LOCALAPPDATA%\Microsoft\WindowsApps"
 cd /d C:\windows\system32
@@ -119,6 +120,12 @@ def test_two_commands_lead_to_a_merged_update(volunteer: Volunteer, tmp_path: Pa
     url = publish(volunteer.host, wheel)
     copy_dependencies(volunteer.host, wheel, "3.12", "windows", ["win_amd64"])
     with run_organizer(tmp_path / "run") as organizer:
-        join = f"spikemesh join {organizer.ticket_path.read_text().strip()} {JOIN_OPTIONS} --exit-on-eof"
+        join = f"spikemesh join {organizer.ticket_path.read_text().strip()} {JOIN_OPTIONS}"
         with volunteer.start(format_install_commands(url)["Windows"], join) as terminal:
-            wait_for_update(organizer, terminal)
+            try:
+                launcher = volunteer.home / "AppData/Local/Microsoft/WindowsApps/spikemesh.exe"
+                wait_until(lambda: launcher.exists() or terminal.poll() is not None, lambda: "the installation")
+                wait_for_update(organizer, terminal)
+            finally:
+                output = volunteer.run("spikemesh stop")
+    assert "stopping the node" in output

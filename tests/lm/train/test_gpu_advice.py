@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
+import spikemesh
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.train import device, gpu_advice
+from spikemesh.notices import Code, Notice
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.utils.system.install import Card
 
@@ -43,6 +45,17 @@ def test_unused_card(card: Card, torch_version: str, cause: str, fix: str, monke
     assert fix in finding.hint and bool(fix) == bool(finding.hint)
     with pytest.raises(SpikemeshError, match=card.name):
         device.require_device("cuda")
+
+
+@pytest.mark.long
+def test_node_warns_if_its_model_would_train_on_the_card(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend(monkeypatch, RTX_3060)
+    monkeypatch.setattr(device, "SMALL_MODEL_PARAMETERS", 0)
+    notices: list[Notice] = []
+    spikemesh.create(tmp_path / "run", preset="tiny", tokens=512)
+    with spikemesh.join(tmp_path / "run", bind="127.0.0.1:0", precision="fp32", on_event=notices.append) as run:
+        run.wait()
+    assert [notice.fields["card"] for notice in notices if notice.code == Code.GPU_UNUSED] == [RTX_3060.name]
 
 
 def test_volunteer_is_told_to_run_the_installer_again(monkeypatch: pytest.MonkeyPatch) -> None:
