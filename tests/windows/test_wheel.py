@@ -28,4 +28,6 @@ def test_wheel_needs_no_other_dll_and_has_the_license_of_mingw(tmp_path: Path) -
 
 @pytest.mark.long
 def test_installed_wheel_merges_generates_synchronizes_and_trains() -> None:
-    windows.run(windows.PYTHON, windows.ROOT / ".ci" / "check_wheel.py", "--train")
+    script = windows.ROOT / ".ci" / "check_wheel.py"
+    with windows.start(windows.PYTHON, script, "--train") as process:
+        assert process.wait() == 0  # The script has a timeout for each of its steps.
