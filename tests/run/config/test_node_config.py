@@ -196,7 +196,7 @@ def test_restarted_node_trains_on_its_saved_dataset(
 
     first = join(data=data, threads=1, bind=BIND)
     assert join() == first
-    (data / "more.py").write_text("# more\n" * 20_000)
+    (data / "more.py").write_bytes(b"# more\n" * 20_000)
     assert join() == first + 140_000
     (data / "csv.py").write_text("# another beginning")
     assert first < join() < first + 140_000
