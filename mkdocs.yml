@@ -123,7 +123,7 @@ nav:
           - design/bucket.md
           - design/gpu-estimate.md
           - design/installer.md
-          - Building for Windows: design/windows-build.md
+          - design/windows-build.md
           - design/limits.md
   - Results:
       - benchmarks/index.md
