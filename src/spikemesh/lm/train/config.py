@@ -33,7 +33,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     )
     """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
     inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="AdamW steps per round.")] = 20
-    """A round should last much longer than an update takes to reach the other workers (docs/findings.md)."""
+    """A round should last much longer than an update takes to reach the other workers."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
     tbptt_sequences: Annotated[
