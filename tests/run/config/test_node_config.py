@@ -144,7 +144,7 @@ def test_config_command_shows_and_resets_options(
     for name, reason in reasons.items():
         code, _, err = run("config", tmp_path, "--unset", name)
         assert code == 2 and reason in err
-    assert folder.read_config() == NodeConfig(bucket=("/two",), name="Ada")
+    assert folder.read_config() == NodeConfig(bucket=(two,), name="Ada")
 
 
 @pytest.mark.parametrize("line", ["keep-gb = -1", "keep-gb = lots", "typo = 1", 'bucket = [\n  "nosuch://a",\n]'])
