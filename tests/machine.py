@@ -20,6 +20,9 @@ REQUIRE_VARIABLE = "SPIKEMESH_REQUIRE_CHAOS"
 FAULTS_SOURCE = Path(__file__).parent / "swarm" / "store" / "faults.c"
 
 IS_WINDOWS = sys.platform == "win32"
+ODD_LETTER = "ü" if IS_WINDOWS else "\udcff"
+"""For a file's name: a byte that is not UTF-8, where the system allows that."""
+
 POSIX_SKIP_PREFIX = "needs POSIX: "
 POSIX_FEATURES = {
     "/proc",

@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import psutil
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
@@ -61,7 +62,7 @@ class Gate:
         self._waiting = folder / WAITING
         self._num_rounds = 0
         self._last_round: tuple[bytes, int] | None = None
-        self._parent = os.getppid()
+        self._parent = psutil.Process().ppid()  # `os.getppid` crashes under Wine.
         self._rounds = volunteer.rounds
         self._start_round = volunteer.start_round
 
@@ -80,7 +81,8 @@ class Gate:
     def _is_held(self) -> bool:
         """Return whether the gate is closed. It opens when the test process exits, to avoid waiting forever."""
         with suppress(FileNotFoundError):
-            return os.getppid() == self._parent and self._num_rounds >= int(self._gate.read_text() or 0)
+            has_parent = psutil.Process().ppid() == self._parent
+            return has_parent and self._num_rounds >= int(self._gate.read_text() or 0)
         return False
 
 

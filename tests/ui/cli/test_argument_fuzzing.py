@@ -39,7 +39,7 @@ from spikemesh.ui.cli.arguments import takes_path
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from spikemesh.utils.system.process import HANGUP_SIGNAL
 from tests.checkpoint.files import f32, write_safetensors
-from tests.machine import IS_WINDOWS
+from tests.machine import IS_WINDOWS, ODD_LETTER
 from tests.run.moderated import add_update
 from tests.support.library import list_one_module
 from tests.support.sim.fixtures import make_delta, peer_id
@@ -134,7 +134,7 @@ def hostile_values(parameter: Any) -> st.SearchStrategy[str]:
     if kind.name.startswith(("int", "float")):
         return st.sampled_from(NUMBERS)
     if takes_path(parameter):
-        return st.sampled_from([*PATHS, "pipe", "dangling", "x\udcff.txt", "x" * 300, "NUL", "a<b", "*.txt"])
+        return st.sampled_from([*PATHS, "pipe", "dangling", f"x{ODD_LETTER}.txt", "x" * 300, "NUL", "a<b", "*.txt"])
     some = st.text(st.characters(exclude_characters="\0"), max_size=5)  # Arguments cannot contain NUL.
     ticket = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))])
     return st.sampled_from([*TEXTS, ticket, *PATHS]) | some
@@ -200,7 +200,7 @@ def fixture_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     add_update(run, 1, make_delta(1))
     (folder / "text.txt").write_text("some words to train on\n" * 500)
     (folder / "empty.txt").touch()
-    for name in ("noise.txt", "noise.safetensors", "noise.pt", "noise.toml", "x\udcff.txt"):
+    for name in ("noise.txt", "noise.safetensors", "noise.pt", "noise.toml", f"x{ODD_LETTER}.txt"):
         (folder / name).write_bytes(np.random.default_rng(0).bytes(3000))
     (folder / "folder").mkdir()
     return folder

@@ -26,7 +26,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import quote_path
 from tests.hang import HANG_S
-from tests.machine import IS_WINDOWS, needs_posix
+from tests.machine import IS_WINDOWS, ODD_LETTER, needs_posix
 from tests.ui.cli.conftest import Run
 from tests.volunteers.join import create_fake_run
 
@@ -216,7 +216,7 @@ def test_loading_dataset_imports_no_torch() -> None:
 
 
 def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None:
-    text = tmp_path / ("my text ü" if IS_WINDOWS else "my text \udcff")
+    text = tmp_path / f"my text {ODD_LETTER}"
     text.write_text("words of my own, again and again\n" * 400)
     spikemesh.create(tmp_path / "library", preset="tiny", data=text)
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)

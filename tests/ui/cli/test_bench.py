@@ -261,13 +261,14 @@ def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkey
 
 def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "home", lambda: Path("/Users/Ada Lovelace"))
-    monkeypatch.setenv("TMPDIR", "/mnt/My Secret (2)/tmp")
+    temp_folder = Path("/mnt/My Secret (2)/tmp").absolute()
+    monkeypatch.setenv("TMPDIR", str(temp_folder))
     monkeypatch.setattr("sys.prefix", "/opt/Top Secret/venv")
     monkeypatch.setattr(getpass, "getuser", lambda: "ada")
     monkeypatch.setattr(socket, "gethostname", lambda: "ada-engine.example.org")
     text = anonymize(
         'File "/Users/Ada Lovelace/secret/kernel.py", line 3; -I/mnt/secret/include /srv/secret/cache_ada '
-        "on ada-engine.example.org (ada@ada-engine) in /mnt/My Secret (2)/tmp/run and /opt/Top Secret/venv/lib/a.so "
+        f"on ada-engine.example.org (ada@ada-engine) in {temp_folder}/run and /opt/Top Secret/venv/lib/a.so "
         r"C:\users\ada lovelace\a.py 'C:\\Users\\Ada Lovelace\\a.py' D:\secret\a.dll \\secret\share\a.txt"
     )
     assert "kernel.py" in text

@@ -28,6 +28,7 @@ from spikemesh.lm.train import evaluate_loss
 from spikemesh.utils.units import nats_to_bits
 from tests.hang import HANG_S
 from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES
+from tests.machine import ODD_LETTER
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__).read_bytes()[:20_000]
@@ -98,7 +99,7 @@ def test_all_formats_give_the_same_result_and_keep_duplicates(run: Run, model: P
 
 
 def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None:
-    (tmp_path / "x\udcff.bin").write_bytes(bytes(100))
+    (tmp_path / f"x{ODD_LETTER}.bin").write_bytes(bytes(100))
     assert run("eval", model, "--data", tmp_path)[0] == run("eval", model, "--data", tmp_path / "nowhere")[0] == 8
     (tmp_path / "text").write_bytes(b"".join(TEXT.split())[:1500])
     code, out, err = run("eval", model, "--data", tmp_path)

@@ -28,7 +28,7 @@ from tests.checkpoint.files import (
     write_shards,
     write_torch,
 )
-from tests.machine import require_posix, small_disk
+from tests.machine import needs_posix, require_posix, small_disk
 from tests.ui.cli.conftest import Run
 
 MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"
@@ -149,7 +149,7 @@ def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
     for options in (("--dry-run", "-o", "out"), ("-o", "out"), ("-o", "out.safetensors")):
         code, stdout, stderr = run("merge", "p", "q", *options)
         assert (code, stdout) == (11, "")
-        assert "id 0 is 'a' in p/vocab.txt, but 'b' in q/vocab.txt. Use mergekit" in stderr
+        assert f"id 0 is 'a' in p{os.sep}vocab.txt, but 'b' in q{os.sep}vocab.txt. Use mergekit" in stderr
     assert not list(files.glob("out*"))
 
 
@@ -228,6 +228,7 @@ def test_control_characters_in_names_are_escaped(run: Run, files: Path) -> None:
             assert char not in stdout + stderr, arguments
 
 
+@needs_posix("file names of arbitrary bytes")
 def test_non_utf8_file_names(run: Run, files: Path) -> None:
     non_utf8 = os.fsdecode(b"\xff.safetensors")
     shutil.copy("a.safetensors", non_utf8)

@@ -129,8 +129,8 @@ def test_a_model_merged_in_half_precision_still_generates(
 def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: Path) -> None:
     data = parents[0].read_bytes()
     foreign = write_tensors({"a": np.zeros(3, np.float32)})
-    for content in (b"", data[:100], data[:-4], foreign, b"PK\x03\x04" + bytes(100)):
-        path = tmp_path / "model.safetensors"
+    for number, content in enumerate([b"", data[:100], data[:-4], foreign, b"PK\x03\x04" + bytes(100)]):
+        path = tmp_path / f"{number}.safetensors"  # The previous error's traceback may keep its file mapped.
         path.write_bytes(content)
         code, out, err = run("generate", path)
         assert code == 10 and out == ""

@@ -103,7 +103,7 @@ def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     process.send_signal(signal.SIGTERM)
     process.read_until("now")
     hang.wait_until(
-        lambda: process.poll() is not None, lambda: "the process to exit", lambda: process.send_signal(signal.SIGTERM)
+        lambda: process.poll() is not None, lambda: "the process to exit", lambda: process.send_signal(signal.SIGINT)
     )
     process.communicate()
     assert process.returncode == 130
