@@ -10,6 +10,7 @@ import pytest
 
 from spikemesh.ui.cli import main
 from spikemesh.utils.system.process import HANGUP_SIGNAL
+from tests.hang import HANG_S
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -33,6 +34,8 @@ def default_signals() -> Iterator[None]:
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     """Return a function that runs the command line in this process and returns (exit code, stdout, stderr)."""
+    # Otherwise the output of a command would depend on the machine's speed.
+    monkeypatch.setattr("spikemesh.ui.display.progress.FIRST_LINE_DELAY_S", HANG_S)
 
     def call(*arguments: str | Path) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["spikemesh", *map(str, arguments)])

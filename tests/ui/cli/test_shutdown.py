@@ -166,6 +166,7 @@ def test_duplicate_signals_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert exit_codes == [130]
 
 
+@needs_posix("signals")
 def test_ignored_sighup_stays_ignored() -> None:
     """`nohup` ignores SIGHUP so that the node survives its terminal."""
     signal.signal(HANGUP_SIGNAL, signal.SIG_IGN)  # The default_signals fixture restores the handler.

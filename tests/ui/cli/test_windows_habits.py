@@ -33,8 +33,8 @@ def checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
     Path("[1]").mkdir()
-    for name in ("a", "b"):
-        write_safetensors(tmp_path / "[1]" / f"{name}.safetensors", {"w": f32(1)})
+    for value, name in enumerate("ab"):
+        write_safetensors(tmp_path / "[1]" / f"{name}.safetensors", {"w": f32(value)})
 
 
 @pytest.mark.usefixtures("checkpoints")
