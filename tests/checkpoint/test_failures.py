@@ -238,7 +238,7 @@ def test_links_count_as_outputs_and_inputs(folder: Path) -> None:
     assert broken.is_symlink() and link.is_symlink()
 
 
-TOO_LONG = "Invalid path" if IS_WINDOWS else "File name too long"
+TOO_LONG = "Choose a shorter one" if IS_WINDOWS else "File name too long"
 
 
 @pytest.mark.parametrize(

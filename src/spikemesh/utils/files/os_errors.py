@@ -12,6 +12,7 @@ from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
 from spikemesh.utils.system.files import NO_SPACE_ERRNOS, limit_waiting, may_be_in_use, open_file, sync_file, write_at
+from spikemesh.utils.system.paths import explain_bad_name
 from spikemesh.utils.units import quote_path
 
 PERMISSION_ERRNOS = frozenset((errno.EROFS, errno.EACCES, errno.EPERM))
@@ -88,6 +89,8 @@ def from_os_error(error: OSError, action: str, path: Path) -> StoreError:
         return StoreError(f"Permission denied while {action} {path} ({reason}). {advice}")
     if error.errno == errno.ENOENT and not path.parent.exists():
         return StoreError(f"The folder {path.parent} does not exist, so {action} {path} failed. Create the folder.")
+    if (name_advice := explain_bad_name(error, path)) is not None:
+        return StoreError(f"Invalid path: {action} {path} failed ({reason}). {name_advice}")
     if error.errno in BAD_PATH_ERRNOS:
         return StoreError(f"Invalid path: {action} {path} failed ({reason}). Check what exists at that path.")
     return StoreError(f"I/O error while {action} {path} ({reason}). Check the path and the disk, then try again.")

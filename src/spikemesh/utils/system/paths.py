@@ -5,6 +5,7 @@ Windows reserves some names, and has a second kind of link. It usually ignores c
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import stat
@@ -13,6 +14,11 @@ from pathlib import Path
 
 _RESERVED_CHARACTER = re.compile(r'[\0-\x1f<>:"/\\|?*]')
 _DEVICE_NAME = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[0-9¹²³]) *(\..*)?", re.IGNORECASE)
+
+_ERROR_INVALID_NAME = 123
+_MAX_WINDOWS_CHARS = 260
+_LONG_PATH_CHARS = 235
+"""A temporary name next to a longer path may exceed the limit of Windows."""
 
 
 def is_portable_name(name: str) -> bool:
@@ -23,6 +29,16 @@ def is_portable_name(name: str) -> bool:
     if not name or name.endswith((".", " ")):
         return False
     return not _RESERVED_CHARACTER.search(name) and not _DEVICE_NAME.fullmatch(name)
+
+
+def explain_bad_name(error: OSError, path: Path) -> str | None:
+    """Return advice if Windows may have refused `path` for its name. It reports a long path as missing."""
+    if sys.platform == "win32":
+        if error.errno in (errno.ENOENT, errno.EINVAL) and len(str(path.absolute())) > _LONG_PATH_CHARS:
+            return f"Choose a shorter one: by default, Windows allows {_MAX_WINDOWS_CHARS} characters."
+        if error.winerror == _ERROR_INVALID_NAME:
+            return 'Choose a name without any of <>:"|?*.'
+    return None
 
 
 def is_link(path: Path) -> bool:
