@@ -25,6 +25,7 @@ from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.system.process import USER_SIGNAL, signal_main_thread
 from tests.checkpoint.attacks import safetensors_files, torch_files
 from tests.checkpoint.files import f32, i64, write_safetensors, write_shards
+from tests.hang import HANG_S
 from tests.machine import needs_posix, require_posix
 
 NAMES = {"safetensors": "a.safetensors", "torch": "a.pt"}
@@ -67,7 +68,7 @@ ATTACKS = [
 @pytest.mark.parametrize(("kind", "data"), ATTACKS)
 def test_malformed_file_is_rejected(kind: str, data: bytes, folder: Path) -> None:
     path = folder / NAMES[kind]
-    with time_limit(10):
+    with time_limit(HANG_S):
         assert not is_readable(path, data)
         with pytest.raises((InvalidData, CheckpointError)):
             merge([path], out=folder / "out.safetensors")
@@ -158,7 +159,7 @@ def test_small_file_with_too_many_values_is_rejected(
         value = [value] * 10
     path = folder / "a.pt"
     path.write_bytes(torch_files.save_to_bytes(value))
-    with time_limit(10), pytest.raises(InvalidData, match="more than 1000 values"):
+    with time_limit(HANG_S), pytest.raises(InvalidData, match="more than 1000 values"):
         open_checkpoint(path)
 
 
@@ -211,7 +212,7 @@ def make_pipe(path: Path) -> Path:
 )
 def test_special_and_missing_files_fail_without_blocking(make: Callable[[Path], Path], folder: Path) -> None:
     path = make(folder)
-    with time_limit(5):
+    with time_limit(HANG_S):
         for work in (open_checkpoint, inspect, lambda p: verify(p, []), lambda p: merge([p], out=folder / "out")):
             with pytest.raises(Exception) as caught:
                 work(path)  # type: ignore[no-untyped-call]
@@ -223,7 +224,7 @@ def test_pipe_as_shard_fails_without_blocking(folder: Path) -> None:
     shards = write_shards(folder / "a", {"w": f32(1), "v": f32(2)})
     (shards / "model-00002-of-00002.safetensors").unlink()
     make_pipe(shards / "model-00002-of-00002.safetensors")
-    with time_limit(5), pytest.raises(CheckpointError, match="not a regular file or a folder"):
+    with time_limit(HANG_S), pytest.raises(CheckpointError, match="not a regular file or a folder"):
         open_checkpoint(shards)
 
 
