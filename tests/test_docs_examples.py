@@ -20,7 +20,8 @@ from spikemesh.ui.cli import build_app
 ROOT = Path(__file__).parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 SHELL_BLOCK = re.compile(r"^ *```(?:sh|bash|shell)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
-MAKE_TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+MAKEFILES = (ROOT / "Makefile").read_text() + (ROOT / ".ci" / "windows" / "targets.mk").read_text()
+MAKE_TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", MAKEFILES, re.MULTILINE))
 
 
 @cache
