@@ -14,6 +14,7 @@ from tests.ui.cli.conftest import Run
 
 
 @pytest.mark.long
+@pytest.mark.windows_ci
 def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     unused = {*SUBCOMMANDS} - {"join"}
 
