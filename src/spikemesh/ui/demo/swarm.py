@@ -28,7 +28,7 @@ KILLED = NAMES[1]
 LATE = NAMES[-1]
 
 SCHEDULE = (
-    (0.4, KILLED, "was killed with SIGKILL"),
+    (0.4, KILLED, "was killed"),
     (0.5, KILLED, "was restarted"),
     (0.6, LATE, "joins late"),
 )
