@@ -38,7 +38,7 @@ def have_converged(*nodes: spikemesh.Run) -> bool:
     statistics = [node.statistics() for node in nodes]
     are_paused = all(s.worker is not None and s.worker.state == "paused" for s in statistics)
     is_settled = not any(s.is_about_to_average for s in statistics)
-    return are_paused and is_settled and len({s.digest for s in statistics}) == 1
+    return are_paused and is_settled and len({(s.digest, s.num_updates) for s in statistics}) == 1
 
 
 def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Path, run: Run) -> None:
