@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections import OrderedDict
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -372,7 +373,8 @@ def test_index_decides_between_duplicate_tensors(folder: Path) -> None:
     text = json.dumps({"weight_map": {"w": "x.safetensors", "v": "y.safetensors"}})
     (folder / "model.safetensors.index.json").write_text(text)
     assert read_all(folder) == {"v": f32(3), "w": f32(1)}
-    assert open_checkpoint(folder).ignored == {"y.safetensors: w": "the index takes this tensor from another shard"}
+    with closing(open_checkpoint(folder)) as checkpoint:
+        assert checkpoint.ignored == {"y.safetensors: w": "the index takes this tensor from another shard"}
 
 
 def test_tensor_that_the_index_does_not_list_is_merged(folder: Path) -> None:

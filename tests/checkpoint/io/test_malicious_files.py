@@ -13,7 +13,7 @@ import signal
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -309,7 +309,8 @@ def test_index_that_disagrees_with_its_shards(folder: Path) -> None:
             open_checkpoint(index)
         assert type(caught.value).__module__ == "spikemesh.errors"
     index = write_index(folder, json.dumps({"weight_map": {"w": "1.safetensors"}}))
-    assert list(open_checkpoint(index).tensors) == ["extra", "w"]
+    with closing(open_checkpoint(index)) as checkpoint:
+        assert list(checkpoint.tensors) == ["extra", "w"]
     index = write_index(folder, '{"weight_map": {}}')
     with pytest.raises(CheckpointError, match="no tensors to merge"):
         merge([index], out=folder / "out.safetensors")
