@@ -67,7 +67,14 @@ def run_here(request: Request, add_row: AddRow, *_: object) -> None:
 def run_bench(preset: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
     """Return a function that runs all parts in this process, and returns the JSON report."""
     monkeypatch.setattr(bench, "run_in_process", run_here)
-    monkeypatch.setattr("socket.socket.connect", pytest.fail)
+    connect = socket.socket.connect
+
+    def connect_locally(self: socket.socket, address: tuple[str, int]) -> None:
+        if not IS_WINDOWS or address[0] != "127.0.0.1":  # There, an event loop wakes itself through a TCP connection.
+            pytest.fail(f"connected to {address}")
+        connect(self, address)
+
+    monkeypatch.setattr(socket.socket, "connect", connect_locally)
 
     def call(*options: str) -> dict[str, Any]:
         code, out, _ = run("doctor", "--bench", "--preset", preset, "--json", *options)
