@@ -33,6 +33,8 @@ from spikemesh.utils.units import quote_path
 
 POLL_S = 0.1
 
+NUM_DELETE_ATTEMPTS = 10
+
 CLAIM_TIMEOUT_S = 120.0
 """How long a sender waits for the node to claim its request. A node does not while it loads or downloads its files."""
 
@@ -101,7 +103,15 @@ def send_command(folder: RunFolder, command: Command) -> Reply | None:
                 write_file_atomic(subfolder / "request", msgspec.msgpack.encode(command))
                 return _wait_for_reply(folder, subfolder)
         finally:
-            shutil.rmtree(subfolder, ignore_errors=True)
+            _delete_own_subfolder(subfolder)
+
+
+def _delete_own_subfolder(subfolder: Path) -> None:
+    for _ in range(NUM_DELETE_ATTEMPTS):  # On Windows, an attempt fails while the node is looking at one of the files.
+        shutil.rmtree(subfolder, ignore_errors=True)
+        if not subfolder.exists():
+            return
+        time.sleep(POLL_S)
 
 
 def _wait_for_reply(folder: RunFolder, subfolder: Path) -> Reply | None:
