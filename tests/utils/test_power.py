@@ -16,29 +16,44 @@ from tests import hang
 
 
 def add_supply(folder: Path, **files: str) -> None:
-    folder.mkdir()
+    folder.mkdir(parents=True)
     for name, text in files.items():
         (folder / name).write_bytes(f"{text}\n".encode())
 
 
 @pytest.mark.parametrize("is_plugged", [True, False, None])
-def test_only_a_known_discharge_counts(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_plugged: bool | None
-) -> None:
+def test_only_a_known_discharge_counts(monkeypatch: pytest.MonkeyPatch, is_plugged: bool | None) -> None:
     monkeypatch.delenv(power.POWER_VARIABLE)
-    monkeypatch.setattr(power, "POWER_SUPPLIES", tmp_path)
-    add_supply(tmp_path / "BAT0", type="Battery")
+    monkeypatch.setattr(power, "sys", SimpleNamespace(platform="win32"))
     monkeypatch.setattr(psutil, "sensors_battery", lambda: SimpleNamespace(power_plugged=is_plugged))
     assert power.is_on_battery() == (is_plugged is False)
     monkeypatch.setattr(psutil, "sensors_battery", lambda: None)
     assert not power.is_on_battery()
 
 
-def test_wireless_mouse_does_not_make_a_desktop_a_laptop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(power, "POWER_SUPPLIES", tmp_path)
-    add_supply(tmp_path / "AC", type="Mains")
-    add_supply(tmp_path / "hidpp_battery_0", type="Battery", scope="Device")
-    assert not power._has_own_battery()
+MOUSE = {"type": "Battery", "scope": "Device", "status": "Discharging", "online": "1"}
+DRAINING = {"type": "Battery", "status": "Discharging"}
+FULL = {"type": "Battery", "status": "Full"}
+SUPPLIES = {
+    "container": ([], False),
+    "desktop with a mouse": ([MOUSE], False),
+    "desktop with a UPS": ([{"type": "UPS", "status": "Discharging"}], False),
+    "charged laptop with a mouse": ([MOUSE, FULL], False),
+    "laptop with a weak charger": ([DRAINING, {"type": "USB", "online": "1"}], False),
+    "unplugged laptop": ([MOUSE, FULL, DRAINING, {"type": "Mains", "online": "0"}], True),
+}
+
+
+@pytest.mark.parametrize(("supplies", "is_on_battery"), SUPPLIES.values(), ids=SUPPLIES)
+def test_linux_is_on_battery_only_if_its_own_drains_without_a_charger(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, supplies: list[dict[str, str]], is_on_battery: bool
+) -> None:
+    monkeypatch.delenv(power.POWER_VARIABLE)
+    monkeypatch.setattr(power, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(power, "POWER_SUPPLIES", tmp_path / "supplies")
+    for number, files in enumerate(supplies):
+        add_supply(tmp_path / "supplies" / str(number), **files)
+    assert power.is_on_battery() == is_on_battery
 
 
 @pytest.mark.parametrize("can_stay_awake", [True, False])

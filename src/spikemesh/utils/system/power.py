@@ -20,25 +20,31 @@ def is_on_battery() -> bool:
     """Return whether the machine is certainly not on mains power."""
     if os.environ.get(POWER_VARIABLE) in ("mains", "battery"):
         return os.environ[POWER_VARIABLE] == "battery"
+    if sys.platform == "linux":
+        return _is_linux_on_battery()
     import psutil
 
     try:
-        if sys.platform == "linux" and not _has_own_battery():
-            return False
         battery = psutil.sensors_battery()
-    except (OSError, ValueError, RuntimeError):
+    except (OSError, RuntimeError):
         return False
     return battery is not None and battery.power_plugged is False  # None means unknown.
 
 
-def _has_own_battery() -> bool:
-    """Return whether Linux lists a battery of the machine itself. psutil would also take that of a wireless mouse."""
-    for supply in POWER_SUPPLIES.iterdir():
-        scope = supply / "scope"
-        is_peripheral = scope.exists() and scope.read_bytes().strip() == b"Device"
-        if (supply / "type").read_bytes().strip() == b"Battery" and not is_peripheral:
-            return True
-    return False
+def _is_linux_on_battery() -> bool:
+    """psutil would take a wireless mouse's battery for the machine's, and finds a charger only if it is named AC."""
+    supplies = [supply for supply in POWER_SUPPLIES.glob("*") if _read_attribute(supply, "scope") != "Device"]
+    batteries = [supply for supply in supplies if _read_attribute(supply, "type") == "Battery"]
+    # Under full load, many laptops draw on the battery even while they are plugged in.
+    is_plugged = any(_read_attribute(supply, "online") not in ("", "0") for supply in {*supplies} - {*batteries})
+    return not is_plugged and any(_read_attribute(battery, "status") == "Discharging" for battery in batteries)
+
+
+def _read_attribute(supply: Path, name: str) -> str:
+    try:
+        return (supply / name).read_text("ascii", errors="replace").strip()
+    except OSError:
+        return ""
 
 
 @contextlib.contextmanager
