@@ -21,8 +21,10 @@ from spikemesh.lm.train import TrainConfig
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
     GenesisReply,
+    Hello,
     PeerInfo,
     decode_downloaded_genesis,
     decode_ticket,
@@ -117,6 +119,28 @@ def test_later_run_is_not_mistaken_for_unreachable_peers(tmp_path: Path) -> None
         contact = Contact(run_id=blake3(data).digest(), peers=[peer.transport.address for peer in peers])
         with pytest.raises(InvalidData, match="too old"):
             await load_or_fetch_genesis(RunFolder(tmp_path / "new"), newcomer.transport, [], contact)
+
+    run_in_cluster(tmp_path, scenario)
+
+
+def test_one_peer_cannot_end_a_join_by_faking_a_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio, "to_thread", run_inline)  # The simulation cannot wait for a thread.
+    data = encode_genesis(GENESIS)
+    run_id = blake3(data).digest()
+
+    async def lie(peer_id: bytes, request: bytes) -> bytes:
+        return encode_message(Hello(run_id=run_id, address=PeerInfo(id=bytes(32)), version=0))
+
+    async def reply(peer_id: bytes, request: bytes) -> bytes:
+        return encode_message(GenesisReply(data=data))
+
+    async def scenario(cluster: Cluster) -> None:
+        newcomer, liar, honest = [await cluster.start(number) for number in range(3)]
+        liar.handler = lie
+        honest.handler = reply
+        contact = Contact(run_id=run_id, peers=[liar.transport.address, honest.transport.address])
+        (tmp_path / "new").mkdir()
+        assert await load_or_fetch_genesis(RunFolder(tmp_path / "new"), newcomer.transport, [], contact) == GENESIS
 
     run_in_cluster(tmp_path, scenario)
 

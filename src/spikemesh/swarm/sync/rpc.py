@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, advise_upgrade
+from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, UnsupportedFormat, advise_upgrade
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
@@ -60,7 +60,10 @@ async def call_peer(
         InvalidData: The reply is malformed or has another type.
     """
     data = await transport.request(peer, encode_message(message), timeout_s=timeout_s, max_reply_bytes=MAX_REPLY_BYTES)
-    reply = await read_message(data, offload)
+    try:
+        reply = await read_message(data, offload)
+    except UnsupportedFormat as error:  # Callers would take it for a fact about the run, and ask no other peer.
+        raise InvalidData(error.problem) from error
     if isinstance(reply, Refusal) and reply.reason == "outdated":
         raise OtherProtocol(f"peer {peer} needs a later version of the spikemesh protocol.", hint=advise_upgrade())
     if isinstance(reply, Refusal):
