@@ -116,13 +116,24 @@ def test_prompt_asks_until_a_pool_can_credit_the_name(
 ) -> None:
     remaining = iter(answers)
 
-    def answer(prompt: str) -> str:
+    def answer() -> str:
         for text in remaining:
             return text
         raise EOFError
 
     monkeypatch.setattr("builtins.input", answer)
+    monkeypatch.setattr("spikemesh.ui.cli.name_prompt.wait_for_answer", lambda _: True)
     assert ask_for_name() == name and "public" in capsys.readouterr().out
+
+
+@pytest.mark.long
+@needs_posix("pseudo-terminals")
+def test_prompt_gives_up_in_a_terminal_that_nobody_watches() -> None:
+    import pexpect
+
+    script = "from spikemesh.ui.cli import name_prompt as p; p.TIMEOUT_S = 0.01; print(repr(p.ask_for_name()))"
+    with pexpect.spawn(sys.executable, ["-c", script], timeout=HANG_S, encoding="utf-8") as process:
+        assert process.read().split()[-2:] == ["--name.", "''"]
 
 
 @pytest.mark.long

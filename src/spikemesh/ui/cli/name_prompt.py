@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from spikemesh.swarm.codec.records import MAX_ENTRY_NAME_BYTES
+from spikemesh.utils.system.terminal import wait_for_answer
+
+TIMEOUT_S = 120.0
+"""Nobody may be watching the terminal, as after `tmux new -d` or `docker run -dit`."""
 
 
 def ask_for_name() -> str:
     """Return a name that fits into the credits of a pool, or an empty string if the user gives none."""
     print("Choose the name under which your work is credited. It is public, and may be published.")
     while True:
+        print("Name (or press Enter for none): ", end="", flush=True)
+        if not wait_for_answer(TIMEOUT_S):
+            print("\nContinuing without a name. To choose one, start the node with --name.")
+            return ""
         try:
-            name = input("Name (or press Enter for none): ").strip()
+            name = input().strip()
         except EOFError:
             print()
             return ""

@@ -8,6 +8,7 @@ import glob
 import io
 import os
 import re
+import select
 import selectors
 import shlex
 import stat
@@ -16,6 +17,8 @@ import time
 from typing import TextIO
 
 if sys.platform == "win32":
+    import msvcrt
+
     from spikemesh.utils.system import windows
 
 POLL_S = 0.1
@@ -58,6 +61,17 @@ def can_prompt() -> bool:
         with contextlib.suppress(OSError):  # A job in the background would be suspended as soon as it reads.
             return os.tcgetpgrp(0) == os.getpgrp()
     return True
+
+
+def wait_for_answer(timeout_s: float) -> bool:
+    """Wait for a line in the terminal, or on Windows for its first key, and leave it unread. False after a timeout."""
+    if sys.platform == "win32":
+        end_s = time.monotonic() + timeout_s
+        while not msvcrt.kbhit() and time.monotonic() < end_s:
+            time.sleep(POLL_S)
+        return bool(msvcrt.kbhit())
+    readable, _, _ = select.select([0], [], [], timeout_s)
+    return bool(readable)
 
 
 def enable_escapes(stream: TextIO) -> bool:
