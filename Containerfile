@@ -21,7 +21,8 @@ RUN useradd --create-home --uid 1000 volunteer && install --directory --owner vo
 USER volunteer
 VOLUME /node
 
-# `init` would otherwise save the run's admin key in the home folder, which is deleted with the container.
+# The home folder is deleted with the container. It must get neither a node without --folder nor a run's admin key.
+ENV SPIKEMESH_NODES=/node/nodes
 ENV SPIKEMESH_ADMIN_KEYS=/node/admin-keys
 
 # The exec form delivers SIGTERM directly to the node, which then shuts down gracefully.
