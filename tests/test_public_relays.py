@@ -13,6 +13,7 @@ from tests.hang import HANG_S
 
 ROOT = Path(__file__).parent.parent
 VARIABLE = "SPIKEMESH_PUBLIC_RELAYS"
+CI_PATHS = sorted((ROOT / ".ci").iterdir())
 
 
 def test_tests_turn_public_relays_off() -> None:
@@ -26,7 +27,9 @@ def test_benchmarks_turn_public_relays_off() -> None:
     assert subprocess.check_output(command, cwd=ROOT, env=environment, text=True, timeout=HANG_S) == "none\n"
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / ".ci").glob("[!_]*")), ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "path", [*filter(Path.is_file, CI_PATHS), ROOT / ".ci/windows/wine"], ids=lambda path: path.name
+)
 def test_ci_scripts_turn_public_relays_off(path: Path) -> None:
     text = path.read_text()
     if path.name != "step":  # It only shows the progress of an installation.

@@ -18,8 +18,11 @@ if TYPE_CHECKING:
 SAMPLE_PERIOD_S = 10.0
 """The interval over which the load is averaged."""
 
-BUSY_CORES = max(0.5, 0.1 * (os.cpu_count() or 1))
-"""The load, in cores, above which the machine is busy. An unused Windows desktop takes a few percent of all cores."""
+BUSY_CORES = min(max(0.5, 0.1 * (os.cpu_count() or 1)), 1.5)
+"""The load, in cores, above which the machine is busy.
+
+An unused Windows desktop takes a few percent of all cores, and a game may use only two of them.
+"""
 
 BUSY_GPU = 0.25
 """The GPU's utilization above which the machine is busy. At its lowest clock, drawing a desktop takes a part of it."""

@@ -81,7 +81,7 @@ def test_node_keeps_running_if_it_cannot_record(
 def test_probing_the_lock_does_not_keep_a_node_from_starting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "lock").touch()
     with (tmp_path / "lock").open() as probe:
-        lock.lock_file(probe.fileno(), shared=True)
+        assert lock.try_lock(probe.fileno(), shared=True)
         monkeypatch.setattr(lock.time, "sleep", lambda _: probe.close())
         with lock.folder_lock(tmp_path):
             assert lock.is_locked(tmp_path)

@@ -33,6 +33,8 @@ NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
 """A flag of `open_file` without which opening a named pipe would hang."""
 
+_MAX_CALL_BYTES = 1 << 30  # macOS refuses to read or write 2 GiB at once.
+
 # Constants from <fcntl.h> and <stdio.h> on Linux.
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
@@ -90,7 +92,7 @@ def read_into(fd: int, offset: int, out: memoryview) -> int:
     if sys.platform == "win32":
         with windows.seek_exclusively(fd, offset):
             return io.FileIO(fd, closefd=False).readinto(out) or 0
-    return os.preadv(fd, [out], offset)
+    return os.preadv(fd, [out[:_MAX_CALL_BYTES]], offset)
 
 
 def write_at(fd: int, offset: int, data: bytes | memoryview) -> None:
@@ -101,7 +103,7 @@ def write_at(fd: int, offset: int, data: bytes | memoryview) -> None:
             with windows.seek_exclusively(fd, offset):
                 num_written = os.write(fd, rest)
         else:
-            num_written = os.pwrite(fd, rest, offset)
+            num_written = os.pwrite(fd, rest[:_MAX_CALL_BYTES], offset)
         rest = rest[num_written:]
         offset += num_written
 
