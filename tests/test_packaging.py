@@ -183,7 +183,7 @@ def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path],
 @pytest.mark.long
 def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path: Path) -> None:
     hint = "In the spikemesh source folder, run: pip install"
-    packages = "iroh, fsspec, cryptography, torch, wakepy and pynvml"
+    packages = "iroh, fsspec, cryptography, wakepy, pynvml and torch"
     both = f'this needs {packages}, which are not installed. {hint} ".[node,train]"\n'
     result = run(bare / "spikemesh", "join", "TICKET")
     assert result.returncode == 1 and result.stderr == f"spikemesh: {both}"

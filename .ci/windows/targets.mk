@@ -52,8 +52,8 @@ $(WINDOWS_PYTHON)/python.exe: | require-mingw
 $(WINDOWS_PYTHON)/installed: pyproject.toml $(WINDOWS)/tools/installed $(WINDOWS_PYTHON)/python.exe
 	@$(STEP) 1/1 30 'Installing packages for Windows' $(WINDOWS_TOOLS)/uv pip install --quiet --python $(WINDOWS_TOOLS)/python \
 		--python-platform windows --python-version 3.12 --only-binary :all: --target $(@D)/Lib/site-packages \
-		--constraints constraints.txt --requirements pyproject.toml --extra all pip pytest pytest-xdist hypothesis \
-		transformers peft datasets
+		--constraints constraints.txt --requirements pyproject.toml --extra all --extra s3 --extra tensorboard \
+		pip pytest pytest-xdist hypothesis transformers peft datasets 'moto[server]' boto3
 	@touch $@
 
 $(WINDOWS)/prefix/configured: .ci/windows/bcryptprimitives.c | require-mingw require-wine

@@ -125,7 +125,7 @@ def read_labels(folder: Path | None) -> str:
 def test_rows_of_different_classes_are_not_merged(folder: Path, head: str, extra_rows: int, labels: str) -> None:
     a = write_classifier(folder / "a", "O PER LOC", 1, head, extra_rows)
     b = write_classifier(folder / "b", labels, 2, head, extra_rows)
-    message = f"row 1 of '{head}.weight'.*'PER' in .*a.*, but '{labels.split()[1]}' in .*b.*'{head}.\\*=INPUT'"
+    message = f"row 1 of '{head}.weight'.*'PER' in .*a.*, but '{labels.split()[1]}' in .*b.*['\"]{head}.\\*=INPUT"
     for inputs in ([a, b], [a / "model.safetensors", b / "model.safetensors"]):
         with pytest.raises(CheckpointError, match=message):
             merge(inputs, out=folder / "out")

@@ -8,6 +8,7 @@ into dotted names: `{"model": {"w": t}, "optimizer": {"state": {0: {"exp_avg": m
 from __future__ import annotations
 
 import re
+import traceback
 import zipfile
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -71,6 +72,7 @@ def _load(path: Path, *, mmap: bool) -> Any:
     try:
         return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
     except Exception as error:  # A malicious file can make the unpickler raise any exception.
+        traceback.clear_frames(error.__traceback__)  # They would keep the file mapped, which Windows then protects.
         raise InvalidData(
             f"{path} cannot be loaded safely ({_summarize_error(error)}). Load it in a trusted environment and save "
             "only its state_dict, or convert it to safetensors."
