@@ -8,16 +8,17 @@ into dotted names: `{"model": {"w": t}, "optimizer": {"state": {0: {"exp_avg": m
 from __future__ import annotations
 
 import re
-import traceback
 import zipfile
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Tensor
+from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Reader, Tensor
 from spikemesh.errors import InvalidData, require_extras
 from spikemesh.kernels import ALL_DTYPES
 
@@ -71,12 +72,13 @@ def _load(path: Path, *, mmap: bool) -> Any:
 
     try:
         return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
-    except Exception as error:  # A malicious file can make the unpickler raise any exception.
-        traceback.clear_frames(error.__traceback__)  # They would keep the file mapped, which Windows then protects.
-        raise InvalidData(
-            f"{path} cannot be loaded safely ({_summarize_error(error)}). Load it in a trusted environment and save "
-            "only its state_dict, or convert it to safetensors."
-        ) from error
+    except Exception as error:  # noqa: BLE001  A malicious file can make the unpickler raise any exception.
+        reason = _summarize_error(error)
+    # This has no cause, because the frames of torch's error would keep the file mapped.
+    raise InvalidData(
+        f"{path} cannot be loaded safely ({reason}). Load it in a trusted environment and save only its state_dict, "
+        "or convert it to safetensors."
+    )
 
 
 REJECTED_OBJECT = re.compile(r"(?:GLOBAL|global|class|function|type)[: ]+([A-Za-z_][\w.]*\.[\w.]+)")
@@ -102,6 +104,14 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
     import torch
 
     tensors: dict[str, Tensor] = {}
+    # Only these refer to torch's memory map, so closing the checkpoint releases the file, which Windows locks.
+    readers: dict[str, Reader] = {}
+    resources = ExitStack()
+    resources.callback(readers.clear)
+
+    def read(name: str, start: int, out: memoryview) -> None:
+        readers[name](start, out)
+
     ignored: set[str] = set()
     for name, value in _flatten(loaded, path):
         if not isinstance(value, torch.Tensor):
@@ -109,7 +119,9 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
         elif name in tensors:
             raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
-            tensors[name] = wrap_torch_tensor(path, name, value, stamp.size)
+            tensor = wrap_torch_tensor(path, name, value, stamp.size)
+            readers[name] = tensor.read
+            tensors[name] = replace(tensor, read=partial(read, name))
             # Each tensor storage should be one ZIP entry. If no entry has the size that the storage claims, the
             # claimed size is wrong, and reading the memory-mapped tensor could run past the end of its entry.
             if entry_sizes is not None and value.untyped_storage().nbytes() not in entry_sizes:
@@ -119,6 +131,7 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
         tensors=dict(sorted(tensors.items())),
         ignored=dict.fromkeys(sorted(ignored), NOT_A_TENSOR),
         files=(stamp,),
+        resources=resources,
     )
 
 
