@@ -8,6 +8,8 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint const
 STEP := $(PYTHON) .ci/step
 # The extension module is rebuilt when one of these changes.
 NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh/kernels/cpp/*.* src/spikemesh/kernels/cpp/*/*.*)
+# Checks the only package that differs between systems. Following its imports would analyze torch once per system.
+MYPY_SYSTEM := $(BIN)/mypy src/spikemesh/utils/system --follow-imports skip --no-warn-return-any --cache-dir build/mypy
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
 .PHONY: install develop demo installer wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz soak clean
@@ -92,8 +94,8 @@ check: develop
 	$(BIN)/ruff format --check .
 	$(BIN)/clang-format --dry-run --Werror $(C_SOURCES)
 	$(BIN)/mypy
-	$(BIN)/mypy --platform win32 --cache-dir build/mypy-win32 src/spikemesh/utils/system
-	$(BIN)/mypy --platform darwin --cache-dir build/mypy-darwin src/spikemesh/utils/system
+	$(MYPY_SYSTEM) --platform win32
+	$(MYPY_SYSTEM) --platform darwin
 
 # Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.
 bench: develop
