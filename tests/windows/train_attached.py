@@ -33,7 +33,7 @@ def build_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
 def main(folder: Path, ticket: str | None) -> None:
     inputs = torch.randn(64, 4)
     dataset = TensorDataset(inputs, inputs.sum(1, keepdim=True))
-    # Windows starts the loader's process anew, which imports this file.
+    # Windows starts the loader in a new process, which imports this file.
     loader = DataLoader(dataset, batch_size=8, num_workers=1, persistent_workers=True)
     settings = {"sync_every": SYNC_EVERY, "options": {"bind": "127.0.0.1:0"}, "folder": folder}
 

@@ -198,7 +198,7 @@ def swap_paths(first: Path, second: Path) -> bool:
 
 
 def remove_file(path: Path, *, missing_ok: bool = False) -> None:
-    """Delete a file. Whoever has it open or mapped can go on reading it, and its space is freed after that."""
+    """Delete a file. Open descriptors and memory maps stay readable, and the space is freed when they close."""
     try:
         if sys.platform == "win32":
             windows.remove_file(path, temp_path(path))
