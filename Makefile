@@ -12,7 +12,7 @@ NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh
 MYPY_SYSTEM := $(BIN)/mypy src/spikemesh/utils/system --follow-imports skip --no-warn-return-any --cache-dir build/mypy
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo installer wheel docs docs-serve test test-long test-busy test-avx512 check bench fuzz soak clean
+.PHONY: install develop demo installer wheel docs docs-serve test test-long test-busy test-avx512 check bench results fuzz soak clean
 
 install: $(VENV)/installed
 
@@ -100,6 +100,10 @@ check: develop
 # Lists the benchmarks, or runs one: make bench ARGS='wire --commit'.
 bench: develop
 	$(BIN)/python -m benchmarks $(ARGS)
+
+# Rewrites the figures in the README and the documentation from benchmarks/results.
+results: install
+	$(BIN)/python -m docs.results
 
 # Runs a million inputs per format through the decoders, and saves each crash in tests/fuzz/crashes: make fuzz ARGS=--help.
 fuzz: develop
