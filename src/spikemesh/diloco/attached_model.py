@@ -5,7 +5,7 @@
 - `export_state_dict` and `export_adapter` write the merged model for `spikemesh export`.
 
 Nodes share the trainable parameters and the run's *buffers*, which are small tensors that are not trained. Large frozen
-parameters and buffers are *local*: each worker saves its own (decision 059). The genesis has only their *fingerprints*,
+parameters and buffers are *local*: each worker saves its own. The genesis has only their *fingerprints*,
 in `LocalTensor.identity`. A fingerprint is a shape as JSON, followed by hashes of the values in bf16 and in fp16, all
 separated by spaces. For a tied parameter, `identity` is the name that it is tied to.
 """

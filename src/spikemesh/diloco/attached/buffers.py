@@ -1,7 +1,7 @@
 """Load the run's buffers into the user's model, and find those that training has changed.
 
 A *buffer* is a tensor that is shared but not trained, such as a BatchNorm statistic or a small frozen parameter. An
-update carries its values, not its changes, and nodes average them (decision 059). `AttachedLocalModel` calls
+update carries its values, not its changes, and nodes average them. `AttachedLocalModel` calls
 `collect_changes` at the end of each round. It calls `load` when training starts or ends, and when training was
 discarded or updates were removed. In between, each worker keeps its own values.
 """

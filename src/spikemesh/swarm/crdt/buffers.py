@@ -1,4 +1,4 @@
-"""Merge the run's *buffers*: tensors outside the parameter vector, such as BatchNorm statistics. See decision 059.
+"""Merge the run's *buffers*: tensors outside the parameter vector, such as BatchNorm statistics.
 
 A sum of changes could make a variance negative. An update therefore carries the values themselves, and they are
 *blended* into the run's values as a moving average: `old + weight * (new - old)`, with the update's weight of at most

@@ -4,7 +4,7 @@
 
 `make installer` copies this file to the organizer's URL. `install.sh` or `install.cmd` downloads it into the program's
 folder, next to uv and `constraints.txt`, and runs it there. It therefore imports only the standard library. spikemesh
-itself imports it too, to tell users which torch they need and how to install (decision 076).
+itself imports it too, to tell users which torch they need and how to install.
 """
 
 from __future__ import annotations
