@@ -21,6 +21,7 @@ from msgspec import Meta
 from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.lm.data.listing import Excluded, Folder, Hub, Listing, Web, check_shareable
 from spikemesh.run.backups import read_original
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.crdt import Genesis
 
@@ -55,6 +56,12 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             return describe_origin(self.source)
         return "" if self.source is None else "Python's standard library"
 
+    @property
+    def hub_repo(self) -> str:
+        """The dataset's `OWNER/NAME` on the Hugging Face Hub, or "" if it is elsewhere."""
+        origin = self.source.origin if isinstance(self.source, Listing) else None
+        return origin.repo if isinstance(origin, Hub) else ""
+
 
 def encode_run_dataset(dataset: RunDataset) -> bytes:
     """Return the value of `Genesis.dataset`. Raise `InvalidData` if workers would refuse it."""
@@ -87,6 +94,22 @@ def _decode_run_dataset(data: bytes) -> RunDataset:
     if not all(dataset.validation) or sum(map(len, dataset.validation)) > MAX_VALIDATION_BYTES:
         raise InvalidData(f"the run's validation set has an empty passage, or more than {MAX_VALIDATION_BYTES:,} bytes")
     return dataset
+
+
+def list_guest_options(dataset: RunDataset, config: NodeConfig) -> list[str]:
+    """Return the options of `spikemesh join` that the run's dataset requires of a new worker.
+
+    Finding out whether a server is private or needs a login takes requests, so this follows `config`, the options of a
+    node that reads the dataset. A permission that this kind of dataset cannot need is not passed on.
+    """
+    if dataset.source is None:
+        return ["--data", "YOUR_TEXT"]
+    if dataset.hub_repo:
+        return ["--hub-token-for", dataset.hub_repo] if config.hub_token_for == dataset.hub_repo else []
+    if not isinstance(dataset.source, Listing):
+        return []
+    is_unencrypted = any(urlsplit(file.name).scheme == "http" for file in dataset.source.train)
+    return ["--allow-private-addresses"] if is_unencrypted or config.allow_private_addresses else []
 
 
 def encode_validation_set(passages: list[bytes]) -> bytes:

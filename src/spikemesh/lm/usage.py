@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.lm.data.estimate import estimate_dataset
+from spikemesh.lm.data.listing import Listing
+from spikemesh.lm.data.local import list_standard_library
+from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.planner import estimate_bytes_per_token
+from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_moment_bytes, estimate_state_bytes
 from spikemesh.lm.worker_data import START_BYTES
 from spikemesh.run.capacity import estimate_host_bytes
-from spikemesh.run.usage import DAY_S, TrainingUsage
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.usage import DAY_S, TrainingUsage, describe_usage
 from spikemesh.utils.system.process import usable_cores
 
 if TYPE_CHECKING:
-    from spikemesh.lm.data.listing import Listing
     from spikemesh.lm.model import ModelConfig
-    from spikemesh.lm.train import DevicePlan, TrainConfig
+    from spikemesh.lm.train import DevicePlan
+    from spikemesh.swarm.crdt import Genesis
 
 GPU_SPEED = 1.6e12
 CORE_SPEED = 1.5e9
 """Tokens per second times parameters: as estimated for a T4 with `1b` and `10b`, and of one slow core with `nano`."""
+
+TYPICAL_CORES = 4
 
 
 def estimate_usage(
@@ -50,3 +59,18 @@ def estimate_usage(
         tokens_per_s=tokens_per_s,
         data_bytes_per_day=dataset.estimate_download_bytes(text_bytes),
     )
+
+
+def estimate_guest_usage(genesis: Genesis) -> dict[str, int]:
+    """Return the numbers that `describe_usage` gives a typical new worker, which has a GPU if the model is large."""
+    from spikemesh.lm.train.device import SMALL_MODEL_PARAMETERS, DevicePlan
+
+    plan = DevicePlan(micro_batch=1)
+    if genesis.num_coordinates >= SMALL_MODEL_PARAMETERS:
+        plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)
+    source = read_run_dataset(genesis).source
+    # The standard library also stands in for a worker's own files, which need no download either.
+    listing = source if isinstance(source, Listing) else list_standard_library()
+    train_config = TrainConfig.from_run(genesis.train)
+    training = estimate_usage(read_model_config(genesis), train_config, plan, listing, num_threads=TYPICAL_CORES)
+    return describe_usage(Path(), genesis, NodeConfig(), training).fields

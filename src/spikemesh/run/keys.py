@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -179,6 +180,25 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
         hint=f"Start the node with `spikemesh join {quote_path(folder.path)}`.",
     )
+
+
+def get_public_ticket(folder: RunFolder) -> str:
+    """Return the running node's ticket for a web page. It has no invite, and leads only to this node.
+
+    Addresses in the node's own network are left out, unless there is no other way to reach it. The options `relay` and
+    `bucket` cannot hold credentials, so they stay.
+    """
+    saved = _read_saved_ticket(folder)
+    own = saved.peers[0]
+    addresses = tuple(text for text in own.addresses if _is_global(text))
+    if addresses or own.relay_url is not None:
+        own = PeerInfo(id=own.id, addresses=addresses, relay_url=own.relay_url)
+    return encode_ticket(saved.run_id, [own], saved.buckets, None, saved.relays)
+
+
+def _is_global(address: str) -> bool:
+    host, _, _ = address.rpartition(":")
+    return ipaddress.ip_address(host.strip("[]")).is_global
 
 
 def _list_saved_members(folder: RunFolder) -> list[PeerInfo]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.capacity import (
@@ -81,15 +82,33 @@ def describe_usage(folder: Path, genesis: Genesis, config: NodeConfig, training:
         f"  memory   {memory}",
         f"  traffic  about {format_bytes(first_bytes)} for the model,",
     ]
-    lines += [f"           {line}" for line in _describe_traffic(genesis, own, received, num_updates, training)]
+    traffic = _estimate_traffic(genesis, own, received, num_updates, training)
+    lines += [f"           {line}" for line in traffic.lines]
     lines.append("to use less, see --keep-gb and --restore-gb (disk), --micro-batch (memory) and --max-mbit (upload)")
-    return Notice.info(Code.USAGE_ESTIMATED, lines, disk_bytes=disk_bytes, memory_bytes=memory_bytes)
+    return Notice.info(
+        Code.USAGE_ESTIMATED,
+        lines,
+        disk_bytes=disk_bytes,
+        memory_bytes=memory_bytes,
+        gpu_bytes=0 if training is None else training.gpu_bytes,
+        first_bytes=first_bytes,
+        download_bytes=traffic.download_bytes,
+        upload_bytes=traffic.upload_bytes,
+    )
 
 
-def _describe_traffic(
+class _Traffic(NamedTuple):
+    """A node's traffic per day, and the lines that describe it."""
+
+    download_bytes: int
+    upload_bytes: int
+    lines: list[str]
+
+
+def _estimate_traffic(
     genesis: Genesis, own: Footprint, received: Footprint, num_updates: float, training: TrainingUsage | None
-) -> list[str]:
-    """Describe the traffic after the first download. A node forwards about as many updates as it receives."""
+) -> _Traffic:
+    """Estimate the traffic after the first download. A node forwards about as many updates as it receives."""
 
     def count_bytes(count: float, footprint: Footprint) -> float:
         return (1 + PROTOCOL_OVERHEAD) * min(count, num_updates) * footprint.update_bytes
@@ -113,8 +132,10 @@ def _describe_traffic(
         upload_bytes = 0.0
         condition = f"and {format_bytes(count_bytes(1, own))} each way for each update of a worker"
 
-    download = format_bytes(GOSSIP_BYTES_PER_DAY + download_bytes + data_bytes)
-    upload = format_bytes(GOSSIP_BYTES_PER_DAY + upload_bytes)
+    download_bytes += GOSSIP_BYTES_PER_DAY + data_bytes
+    upload_bytes += GOSSIP_BYTES_PER_DAY
+    download = format_bytes(download_bytes)
+    upload = format_bytes(upload_bytes)
     dataset = f" ({format_bytes(data_bytes)} of it for the dataset)" if data_bytes else ""
     lines = [f"then about {download} down{dataset} and {upload} up per day,", condition]
     if training is not None:
@@ -122,4 +143,4 @@ def _describe_traffic(
     if math.isfinite(num_updates):
         total = format_bytes(count_bytes(num_updates, received))
         lines.append(f"all updates in the run's budget together have at most {total}")
-    return lines
+    return _Traffic(round(download_bytes), round(upload_bytes), lines)

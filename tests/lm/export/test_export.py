@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import torch
 import yaml
@@ -19,7 +20,11 @@ from safetensors.torch import load_file, save_file
 
 import spikemesh
 from spikemesh.errors import CheckpointError, ModelMismatch, StoreFull
+from spikemesh.lm.data.listing import DataFile, Hub, Listing
+from spikemesh.lm.dataset import RunDataset, encode_run_dataset
+from spikemesh.lm.export.card import render_card
 from spikemesh.lm.export.export import FILE_NAMES
+from spikemesh.lm.loading import read_model_and_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from tests.hang import HANG_S
@@ -118,6 +123,23 @@ def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
     assert all(f'">{tokens}</td>' in html for tokens in ("1,000", "2,000", "3,000"))
     assert all(member.key[:16] in body for member in handle.members().members if member.num_updates)
     assert not any(str(tmp_path).encode() in contents for contents in read_files(out).values())
+    assert "brought its own text" in body and str(text) not in body and "## Limits" in body
+
+
+def test_card_links_a_hub_dataset_and_omits_banned_workers(text: Path, tmp_path: Path) -> None:
+    handle = create_tiny_run(tmp_path / "run", text)
+    folder = RunFolder(handle.path)
+    add_update(folder, 1, make_noise(folder, 1e-2, 1), name="ada", num_tokens=500)
+    banned = add_update(folder, 2, make_noise(folder, 1e-2, 2), name="mallory", num_tokens=500)
+    handle.ban(banned.body.signer.hex())
+    weights, merged = read_model_and_run(handle.path)
+    assert merged is not None
+    listing = Listing(origin=Hub("owner/name", "0" * 40), column="text", train=(DataFile("x.txt", 1),))
+    genesis = msgspec.structs.replace(merged.genesis, dataset=encode_run_dataset(RunDataset(source=listing)))
+    _, front_matter, body = render_card(weights, merged._replace(genesis=genesis), None).split("---\n", 2)
+    assert yaml.safe_load(front_matter)["datasets"] == ["owner/name"]
+    assert "(https://huggingface.co/datasets/owner/name)" in body and "license applies" in body
+    assert "`ada`" in body and "mallory" not in body
 
 
 def test_export_of_a_file_imports_no_framework(source: Path, tmp_path: Path) -> None:

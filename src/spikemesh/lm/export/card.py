@@ -7,14 +7,15 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from spikemesh import __version__
+from spikemesh.lm.dataset import RunDataset, read_run_dataset
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.model import ModelWeights
+from spikemesh.run.admin.credits import select_credited
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.merged_weights import MergedWeights
 from spikemesh.swarm.codec import compute_run_id
+from spikemesh.utils.units import format_count
 
-KEY_DIGITS = 16
-"""The number of hex digits that the card shows of a worker's public key."""
 SAFE_PUNCTUATION = " !#$%'()*+,-./:;=?@_~"
 """Characters that can neither end a code span or a table cell nor start an HTML tag or a link."""
 
@@ -33,6 +34,13 @@ print(generator("The", max_new_tokens=200)[0]["generated_text"])
 The model has a recurrent state of fixed size, so it has no context limit. Generation stops at the end-of-text token.
 End a prompt with a whole word, because a blank belongs to the next token. This export cannot be fine-tuned."""
 
+LIMITS = """\
+## Limits
+
+The model only continues text. It is not tuned to follow instructions or to be safe, and what it writes may be false,
+offensive or copied from its training data. Nobody has verified what each worker trained on, and a worker can plant a
+backdoor that no loss reveals. Do not rely on the model's output."""
+
 
 class Measurement(NamedTuple):
     """A model's loss, and the name of the dataset on which it was measured."""
@@ -48,16 +56,21 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
         f"A spiking language model with {weights.config.layout.num_parameters:,} trainable parameters, and a "
         f"byte-level BPE tokenizer of {len(weights.config.tokenizer):,} tokens. Exported by spikemesh {__version__}."
     )
+    dataset = RunDataset() if run is None else read_run_dataset(run.genesis)
     sections = [
-        "\n".join(["---", *_iter_front_matter(title, measurement), "---"]),
+        "\n".join(["---", *_iter_front_matter(title, dataset, measurement), "---"]),
         f"# `{title}`",
         summary,
         USAGE,
         "## Evaluation",
         _describe_measurement(measurement),
+        LIMITS,
         "## Training",
-        "The model was exported from a file, which does not record its run." if run is None else _describe_run(run),
     ]
+    if run is None:
+        sections.append("The model was exported from a file, which does not record its run or its data.")
+    else:
+        sections += [_describe_data(dataset), _describe_run(run), "## Credits", _describe_workers(run)]
     return "\n\n".join(sections) + "\n"
 
 
@@ -66,17 +79,19 @@ def _sanitize(name: str) -> str:
     return "".join(char if char.isalnum() or char in SAFE_PUNCTUATION else "\ufffd" for char in name).strip() or "-"
 
 
-def _iter_front_matter(title: str, measurement: Measurement | None) -> Iterator[str]:
+def _iter_front_matter(title: str, dataset: RunDataset, measurement: Measurement | None) -> Iterator[str]:
     fields: dict[str, object] = {
         "library_name": "transformers",
         "pipeline_tag": "text-generation",
         "tags": ["spikemesh", "spiking-neural-network"],
     }
+    if dataset.hub_repo:
+        fields["datasets"] = [dataset.hub_repo]
     if measurement is not None:
-        dataset = _sanitize(measurement.dataset)
+        name = _sanitize(measurement.dataset)
         result = {
             "task": {"type": "text-generation"},
-            "dataset": {"name": dataset, "type": dataset},
+            "dataset": {"name": name, "type": name},
             "metrics": [{"type": "bits_per_byte", "value": round(measurement.evaluation.bits_per_byte, 4)}],
         }
         fields["model-index"] = [{"name": title, "results": [result]}]
@@ -96,19 +111,41 @@ def _describe_measurement(measurement: Measurement | None) -> str:
     )
 
 
+def _describe_data(dataset: RunDataset) -> str:
+    """Name the run's dataset. Its name has no local path, and only the hosts of its URLs."""
+    if dataset.source is None:
+        return "The run names no dataset, so each worker brought its own text. The licenses of those texts apply."
+    name = f"`{_sanitize(dataset.name)}`"
+    if dataset.hub_repo:
+        name = f"[`{dataset.hub_repo}`](https://huggingface.co/datasets/{dataset.hub_repo})"
+    return (
+        f"The run trains on {name}, although a worker may bring its own text. The data's license applies, so read it "
+        "before you use or share the model."
+    )
+
+
 def _describe_run(run: MergedWeights) -> str:
     lines = [
         f"- Run ID: `{compute_run_id(run.genesis).hex()}`",
         f"- Digest: `{run.digest.hex()}`",
         f"- Updates: {run.num_updates:,}",
+        f"- Tokens: {run.records.num_tokens:,}",
     ]
-    if workers := [member for member in list_members(run.records) if member.num_updates]:
-        lines += [
-            "\nWorkers choose their own names and report their own token counts.\n",
-            "| worker | key | updates | tokens |\n|---|---|--:|--:|",
-            *(
-                f"| `{_sanitize(m.name)}` | `{m.key[:KEY_DIGITS]}` | {m.num_updates:,} | {m.num_tokens:,} |"
-                for m in workers
-            ),
-        ]
+    return "\n".join(lines)
+
+
+def _describe_workers(run: MergedWeights) -> str:
+    workers, num_others = select_credited(list_members(run.records))
+    lines = [
+        "Members were invited, and guests joined on their own. All choose their names and report their token counts.",
+        "",
+        "| worker | key | role | updates | tokens |",
+        "|---|---|---|--:|--:|",
+    ]
+    for worker in workers:
+        role = "guest" if worker.is_guest else "member"
+        name = worker.name or "anonymous"
+        lines.append(f"| `{name}` | `{worker.key}` | {role} | {worker.num_updates:,} | {worker.num_tokens:,} |")
+    if num_others:
+        lines += ["", f"The model also has updates of {format_count(num_others, 'other worker')}."]
     return "\n".join(lines)

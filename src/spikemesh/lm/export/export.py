@@ -71,7 +71,7 @@ def export_hf(
     needs only torch and transformers. It appears complete or not at all.
 
     Args:
-        source: A `Run`, a run's folder, or a model file. For a run, the card lists its ID, digest and workers.
+        source: A `Run`, a run's folder, or a model file. For a run, the card lists its data, digest and workers.
         out: The folder to create.
         data: A dataset on which to measure the loss for the model card, as `evaluate` does.
         column: The column of a table that holds the text or the chat turns.

@@ -89,6 +89,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
     tensorboard: Annotated[str, Meta(description="folder to write TensorBoard logs to")] = ""
+    page: Annotated[str, Meta(description="HTML file in which `spikemesh join` keeps the run's public page")] = ""
+    installer: Annotated[str, Meta(description="URL of the installer that the public page offers")] = ""
+    page_sample: Annotated[bool, Meta(description="false: leave the model's text out of the public page")] = True
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
         """Return a copy with `options` applied. New buckets are added to the existing ones.
@@ -153,6 +156,18 @@ def _check_dataset(location: str) -> None:
         _check_absolute(location)
 
 
+def _check_page(location: str) -> None:
+    _check_absolute(location)
+    if not location.lower().endswith((".html", ".htm")):
+        raise ValueError("expected the name of an HTML file, such as site/index.html")
+
+
+def _check_installer(url: str) -> None:
+    from spikemesh.utils.system.install import format_install_commands
+
+    format_install_commands(url)
+
+
 def _check_repo_id(repo: str) -> None:
     if not REPO_ID.fullmatch(repo):
         raise ValueError("expected the name of a dataset on the Hugging Face Hub, as OWNER/NAME")
@@ -176,6 +191,8 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "max-mbit": check_max_mbit,
     "name": check_name,
     "tensorboard": _check_absolute,
+    "page": _check_page,
+    "installer": _check_installer,
 }
 """Checks that go beyond an option's type. They are skipped for its default value."""
 

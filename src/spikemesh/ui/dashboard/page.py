@@ -1,4 +1,4 @@
-"""Assemble the dashboard's HTML. The live page and the report are the same document, and load nothing else."""
+"""Assemble the HTML of the dashboard, which is also the report, and of the public page. They load nothing else."""
 
 from __future__ import annotations
 
@@ -11,17 +11,24 @@ import msgspec
 
 from spikemesh.ui.dashboard.state import State
 
-SCRIPTS = ("vendor/uPlot.iife.min.js", "format.js", "charts.js", "dashboard.js")
+SCRIPTS = ("vendor/uPlot.iife.min.js", "format.js", "charts.js")
 STYLES = ("vendor/uPlot.min.css", "dashboard.css")
+PAGES = {
+    "dashboard": ("index.html", (*SCRIPTS, "dashboard.js"), STYLES),
+    "public": ("public.html", (*SCRIPTS, "public.js"), (*STYLES, "public.css")),
+}
+"""The template, the scripts and the styles of each page."""
 
 
-def render_page(state: State | None = None) -> str:
+def render_page(state: State | None = None, name: str = "dashboard") -> str:
     """Return the page with `state` embedded. Without a state, the page subscribes to `events` for it.
 
     The content security policy allows only the page's own script and style. Markup in a peer's name therefore could not
     run or load anything, even if the script inserted it as HTML.
     """
-    script, style = ("\n".join(map(_read_asset, names)) for names in (SCRIPTS, STYLES))
+    template, scripts, styles = PAGES[name]
+    script = "\n".join(map(_read_asset, scripts))
+    style = "\n".join(map(_read_asset, styles))
     server = "'self'" if state is None else "'none'"
     policy = (
         f"default-src 'none'; script-src {_hash_source(script)}; style-src {_hash_source(style)}; img-src data:; "
@@ -29,7 +36,7 @@ def render_page(state: State | None = None) -> str:
     )
     # HTML ends a script element at `</script>`, even inside a JSON string.
     data = msgspec.json.encode(state).decode().replace("<", "\\u003c")
-    return Template(_read_asset("index.html")).substitute(policy=policy, style=style, script=script, state=data)
+    return Template(_read_asset(template)).substitute(policy=policy, style=style, script=script, state=data)
 
 
 def _read_asset(name: str) -> str:

@@ -225,6 +225,22 @@ def join(
     tensorboard: Annotated[
         Path | None, _option(OUTPUT, "Write TensorBoard logs to this folder.", metavar="DIR", file_okay=False)
     ] = None,
+    page: Annotated[
+        Path | None,
+        _option(
+            OUTPUT,
+            "Keep a static web page that recruits volunteers in this HTML file. Only for the admin's node or a sealer "
+            "of a public run. It publishes this node's address, and needs --installer.",
+            metavar="FILE",
+            dir_okay=False,
+        ),
+    ] = None,
+    installer: Annotated[
+        str | None, _option(OUTPUT, "Where you serve the result of `make installer`, for --page.", metavar="URL")
+    ] = None,
+    page_sample: Annotated[
+        bool | None, _option(OUTPUT, "Show text from the model on the page. Default: --page-sample.")
+    ] = None,
     verbose: Annotated[bool, _option(OUTPUT, "Print all events, not only the important ones.", "--verbose")] = False,
     quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
     json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
@@ -235,8 +251,8 @@ def join(
     its weight update to the other nodes (its peers) and merges their updates into its model. End it with Ctrl-C or
     `spikemesh stop`, and run the same command again to resume.
 
-    Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on later
-    starts. Use `spikemesh config FOLDER` to show or reset them.
+    Options for data, compute, schedule, network, TensorBoard and the page are saved in the node's folder and reused on
+    later starts. Use `spikemesh config FOLDER` to show or reset them.
 
     Under `torchrun`, all processes form one worker and split each batch between them.
 
@@ -273,6 +289,9 @@ def join(
         "keep-gb": keep_gb,
         "restore-gb": restore_gb,
         "tensorboard": tensorboard and encode_path(tensorboard),
+        "page": page and encode_path(page),
+        "installer": installer,
+        "page-sample": page_sample,
     }
     options = {name: value for name, value in options.items() if value is not None}
     for option, value in options.items():
@@ -290,6 +309,11 @@ def join(
         )
         target = (folder or find_default_folder()) if run is None else run
         setup = prepare_join(target, folder, options, prepare, model=SPIKING_MODEL)
+    public_page = None
+    if setup.config.page:
+        from spikemesh.ui.dashboard.public import PublicPage
+
+        public_page = PublicPage(setup.folder, setup.config)
     is_unattended = quiet or json_lines or exit_on_eof or "TORCHELASTIC_RUN_ID" in os.environ
     if name is None and not setup.folder.has_genesis and not is_unattended and can_prompt():
         setup = replace(setup, config=setup.config.with_options({"name": ask_for_name()}))
@@ -300,4 +324,7 @@ def join(
         url = start_dashboard(context, setup.folder.path, dashboard_bind)
         print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True)
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
-    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=[listener]))
+    listeners = [listener]
+    if public_page is not None:
+        listeners.append(context.with_resource(public_page.keep_current(listener)))
+    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=listeners))

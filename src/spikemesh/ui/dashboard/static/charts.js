@@ -55,6 +55,22 @@ class LineChart {
   }
 }
 
+const lossChart = {
+  series: [
+    { label: "training", color: "teal", width: 1.25 },
+    { label: "held-out", color: "blue", width: 2.5 },
+  ],
+  formatY: formatLoss,
+  tickWidth: 52,
+  cropsStart: true,
+  formatTick: (value) => String(Number(value.toPrecision(4))),
+};
+
+function makeValidationChart() {
+  const series = [{ label: "validation", color: "blue", width: 2, hasMarkers: true }];
+  return new LineChart("validation", { ...lossChart, series, cropsStart: false, xLabel: "tokens", isTime: false });
+}
+
 /** Drop the rows that a later row supersedes, because a rollback or a clock change has moved x backward. */
 function keepAscending(rows) {
   const kept = [];

@@ -14,25 +14,9 @@ const state = {
 };
 const view = { rangeS: Infinity, showsAllMembers: false };
 
-const lossChart = {
-  series: [
-    { label: "training", color: "teal", width: 1.25 },
-    { label: "held-out", color: "blue", width: 2.5 },
-  ],
-  formatY: formatLoss,
-  tickWidth: 52,
-  cropsStart: true,
-  formatTick: (value) => String(Number(value.toPrecision(4))),
-};
 const formatRate = (rate) => (rate == null ? NO_VALUE : `${formatBytes(rate)}/s`);
 const charts = {
-  validation: new LineChart("validation", {
-    ...lossChart,
-    series: [{ label: "validation", color: "blue", width: 2, hasMarkers: true }],
-    cropsStart: false,
-    xLabel: "tokens",
-    isTime: false,
-  }),
+  validation: makeValidationChart(),
   byTime: new LineChart("loss-by-time", { ...lossChart, xLabel: "time", isTime: true }),
   byTokens: new LineChart("loss-by-tokens", { ...lossChart, xLabel: "tokens", isTime: false }),
   traffic: new LineChart("traffic", {
@@ -47,21 +31,6 @@ const charts = {
     tickWidth: 76,
   }),
 };
-
-/** Replace a text only if it differs, because screen readers announce every change and a selection would be lost. */
-function setText(id, text, ...children) {
-  const node = byId(id);
-  if (node.textContent !== text) node.replaceChildren(...(children.length ? children : [text]));
-}
-
-/** Show rows of [label, value, detail]. Falsy rows are left out. */
-function showFacts(id, rows) {
-  const facts = rows.filter(Boolean).map(([label, value, detail]) => {
-    const details = detail ? [" ", element("small", {}, detail)] : [];
-    return element("div", {}, element("dt", {}, label), element("dd", {}, value, ...details));
-  });
-  showItems(id, facts);
-}
 
 function labelNode(tag, id, name) {
   const shown = id === state.node.id ? `${name || "this node"}${name && " (you)"}` : name;
@@ -87,10 +56,6 @@ function formatLabel(name) {
 /** Split a text into strings and `code` elements at its backticks. */
 function markCommands(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
-}
-
-function showItems(id, items) {
-  setText(id, items.map((item) => item.textContent).join(""), ...items);
 }
 
 function showWarnings() {

@@ -1,4 +1,4 @@
-// Formatting, and the only function that creates elements. Strings always become text nodes, never markup.
+// Formatting, and the functions that create and fill elements. Strings always become text nodes, never markup.
 
 const NO_VALUE = "–";
 
@@ -42,4 +42,23 @@ function formatTime(seconds) {
   const date = new Date(1000 * seconds);
   if (!seconds || Number.isNaN(date.getTime())) return NO_VALUE;
   return (date.toDateString() === new Date().toDateString() ? clockTime : dateTime).format(date);
+}
+
+/** Replace a text only if it differs, because screen readers announce every change and a selection would be lost. */
+function setText(id, text, ...children) {
+  const node = byId(id);
+  if (node.textContent !== text) node.replaceChildren(...(children.length ? children : [text]));
+}
+
+/** Show rows of [label, value, detail]. Falsy rows are left out. */
+function showFacts(id, rows) {
+  const facts = rows.filter(Boolean).map(([label, value, detail]) => {
+    const details = detail ? [" ", element("small", {}, detail)] : [];
+    return element("div", {}, element("dt", {}, label), element("dd", {}, value, ...details));
+  });
+  showItems(id, facts);
+}
+
+function showItems(id, items) {
+  setText(id, items.map((item) => item.textContent).join(""), ...items);
 }
