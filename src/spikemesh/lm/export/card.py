@@ -10,8 +10,7 @@ from spikemesh import __version__
 from spikemesh.lm.dataset import RunDataset, read_run_dataset
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.model import ModelWeights
-from spikemesh.run.admin.credits import select_credited
-from spikemesh.run.admin.history import list_members
+from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.merged_weights import MergedWeights
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.utils.units import format_count
@@ -135,7 +134,7 @@ def _describe_run(run: MergedWeights) -> str:
 
 
 def _describe_workers(run: MergedWeights) -> str:
-    workers, num_others = select_credited(list_members(run.records))
+    workers, num_others = list_credited(run.records)
     lines = [
         "Members were invited, and guests joined on their own. All choose their names and report their token counts.",
         "",

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from spikemesh.run.admin.history import Member
+from spikemesh.run.admin.history import Member, list_members
+from spikemesh.swarm.crdt import RecordSet
 
 MAX_WORKERS = 500
 MAX_NAME_CHARS = 24
@@ -28,6 +29,11 @@ class CreditedWorker(msgspec.Struct, frozen=True, kw_only=True):
     is_guest: bool
     num_updates: int
     num_tokens: int
+
+
+def list_credited(records: RecordSet) -> tuple[list[CreditedWorker], int]:
+    """Apply `select_credited` to all workers of a run."""
+    return select_credited(list_members(records))
 
 
 def select_credited(members: Iterable[Member]) -> tuple[list[CreditedWorker], int]:

@@ -20,8 +20,7 @@ from spikemesh.lm.dataset import list_guest_options, read_run_dataset
 from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.usage import estimate_guest_usage
 from spikemesh.notices import Code, Notice
-from spikemesh.run.admin.credits import select_credited
-from spikemesh.run.admin.history import list_members
+from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.config.node_config import NodeConfig, decode_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import get_public_ticket
@@ -146,7 +145,7 @@ class PublicPage:
         if not self._ticket:
             return
         records = read_records(self._folder.path)  # A stopping sealer adds a pool after it has saved its member list.
-        workers, num_other_workers = select_credited(list_members(records))
+        workers, num_other_workers = list_credited(records)
         sample = read_json(self._folder.path / model_sample.FILE_NAME, model_sample.ModelSample)
         state: State = {
             "public": {

@@ -17,7 +17,7 @@ function showGoal() {
 /** Return the color, the summary and the advice for the run's status. */
 function describeStatus(ageS) {
   if (run.num_tokens >= run.budget_tokens) {
-    return ["ok", "This run has finished. Thank you!", "There is nothing left to train, unless the organizer extends it."];
+    return ["ok", "This run has finished. Thank you!", "Nothing is left to train, unless the organizer adds more."];
   }
   const advice = "The run may have moved on, and joining may fail. Reload the page, or ask the organizer.";
   if (ageS > STALE_S) return ["warning", `This page has not been updated for ${formatDuration(ageS)}.`, advice];
@@ -41,7 +41,8 @@ function showProgress() {
 }
 
 function showCommands() {
-  const ownSystem = /Windows/.test(navigator.userAgent) ? "Windows" : /Mac/.test(navigator.userAgent) ? "macOS" : "Linux";
+  const { userAgent } = navigator;
+  const ownSystem = /Windows/.test(userAgent) ? "Windows" : /Mac/.test(userAgent) ? "macOS" : "Linux";
   for (const [system, command] of Object.entries(run.install_commands)) {
     const input = element("input", { type: "radio", name: "system", checked: system === ownSystem });
     input.onchange = () => {
@@ -54,7 +55,7 @@ function showCommands() {
   setText("join", run.join_command);
   const notes = Object.entries({
     "--data": "Replace YOUR_TEXT with a file or folder. The model can repeat that text, so use nothing private.",
-    "--allow-private-addresses": "--allow-private-addresses lets the run read its dataset from servers in your own network.",
+    "--allow-private-addresses": "--allow-private-addresses lets the run read servers in your own network.",
     "--hub-token-for": "The dataset needs a login, so the command uses your Hugging Face token for it.",
   });
   setText("options-note", notes.flatMap(([flag, note]) => (run.join_command.includes(flag) ? [note] : [])).join(" "));
@@ -74,7 +75,7 @@ function showUsage() {
   showFacts("usage", [
     usage.gpu_bytes && ["GPU memory", formatBytes(usage.gpu_bytes), "or more"],
     ["Memory", formatBytes(usage.memory_bytes), "or more"],
-    ["Disk", formatBytes(usage.disk_bytes), "at most"],
+    ["Disk", formatBytes(usage.disk_bytes), "at most, besides the program"],
     ["Download", formatBytes(usage.download_bytes), `per day, and ${formatBytes(usage.first_bytes)} to start`],
     ["Upload", formatBytes(usage.upload_bytes), "per day"],
   ]);
