@@ -72,6 +72,8 @@ nav:
   - Tutorial: tutorial.md
   - How-to guides:
       - how-to/install.md
+      - how-to/volunteer.md
+      - how-to/organize.md
       - how-to/train-together.md
       - how-to/attach.md
       - how-to/dashboard.md
@@ -82,7 +84,6 @@ nav:
       - how-to/datasets.md
       - how-to/wikitext.md
       - how-to/bucket.md
-      - how-to/volunteer.md
       - how-to/merge-checkpoints.md
       - how-to/run-a-model.md
       - how-to/c-runtime.md

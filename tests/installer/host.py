@@ -42,16 +42,19 @@ class Host:
         build = version.partition("+")[2]
         page = self.folder / (f"pytorch/{build}" if build else "pypi") / re.sub(r"[_.]", "-", name.lower())
         page.mkdir(parents=True, exist_ok=True)
-        shutil.move(wheel, page)
+        shutil.move(wheel, page / wheel.name)
 
     def add_python(self, folder: Path, version: str, system: str) -> None:
-        """Offer the Python in `folder`, which must be called "python", as uv's only download."""
-        shutil.make_archive(str(self.folder / "python"), "tar", folder.parent, folder.name)
+        """Offer the Python in `folder`, which must be called "python", as uv's only download for a system."""
+        shutil.make_archive(str(self.folder / f"python-{system}"), "tar", folder.parent, folder.name)
         major, minor, patch = map(int, version.split("."))
         libc = "gnu" if system == "linux" else "none"
-        entry = {"name": "cpython", "major": major, "minor": minor, "patch": patch, "url": f"{self.url}/python.tar"}
-        entry |= {"os": system, "arch": {"family": "x86_64"}, "libc": libc}
-        (self.folder / "python.json").write_text(json.dumps({f"cpython-{version}-{system}-x86_64-{libc}": entry}))
+        entry = {"name": "cpython", "major": major, "minor": minor, "patch": patch}
+        entry |= {"url": f"{self.url}/python-{system}.tar", "os": system, "arch": {"family": "x86_64"}, "libc": libc}
+        index = self.folder / "python.json"
+        entries = json.loads(index.read_text()) if index.exists() else {}
+        entries[f"cpython-{version}-{system}-x86_64-{libc}"] = entry
+        index.write_text(json.dumps(entries))
 
     def add_stand_ins(self) -> None:
         """Offer empty packages in place of torch's builds and a GPU's extras, and a stranger's spikemesh on PyPI."""
@@ -62,7 +65,7 @@ class Host:
 
 
 @contextmanager
-def serve(folder: Path) -> Iterator[Host]:
+def serve(folder: Path, port: int = 0) -> Iterator[Host]:
     host = Host(folder)
     folder.mkdir(exist_ok=True)
 
@@ -74,7 +77,7 @@ def serve(folder: Path) -> Iterator[Host]:
         def log_message(self, *_: object) -> None:
             host.requests.append(self.path)
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=folder)) as server:
+    with ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=folder)) as server:
         host.url = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         try:

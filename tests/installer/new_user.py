@@ -60,6 +60,18 @@ def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pi
             host.add_package(path)
 
 
+def offer_linux_downloads(host: Host, wheel: Path, python: str) -> None:
+    """Put that version of Python for Linux on the host, and the dependencies of `wheel`."""
+    platforms = ["manylinux2014_x86_64", *(f"manylinux_2_{minor}_x86_64" for minor in range(17, 35))]
+    copy_dependencies(host, wheel, python, "x86_64-manylinux_2_40", platforms)
+    with tempfile.TemporaryDirectory() as folder:
+        prefix = Path(folder, "python")
+        create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix", prefix]
+        subprocess.run([*create, f"python={python}"], check=True)
+        (package,) = (prefix / "conda-meta").glob("python-3*.json")
+        host.add_python(prefix, json.loads(package.read_text())["version"], "linux")
+
+
 @contextmanager
 def run_organizer(path: Path) -> Iterator[RunFolder]:
     """Create a run, and keep its founder running. It does not train, so every update is the new user's."""
@@ -93,12 +105,7 @@ def main(wheel: Path, work: Path) -> None:
     with serve(work / "host") as host, run_organizer(work / "run") as organizer:
         url = publish(host, wheel)
         (python,) = (chosen.python for chosen in choose_wheels(host.folder / "organizer").values())
-        platforms = ["manylinux2014_x86_64", *(f"manylinux_2_{minor}_x86_64" for minor in range(17, 35))]
-        copy_dependencies(host, wheel, python, "x86_64-manylinux_2_40", platforms)
-        create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix", work / "python"]
-        subprocess.run([*create, f"python={python}"], check=True)
-        (package,) = (work / "python/conda-meta").glob("python-3*.json")
-        host.add_python(work / "python", json.loads(package.read_text())["version"], "linux")
+        offer_linux_downloads(host, wheel, python)
 
         ticket = organizer.ticket_path.read_text().strip()
         typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"

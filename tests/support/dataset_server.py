@@ -41,9 +41,9 @@ class DatasetServer(ThreadingHTTPServer):
         num_sent_bytes: The size of all files and parts of files that were sent.
     """
 
-    def __init__(self, files: Mapping[str, Content]) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}"
+    def __init__(self, files: Mapping[str, Content], ip: str = "127.0.0.1", port: int = 0) -> None:
+        super().__init__((ip, port), _Handler)
+        self.url = f"http://{ip}:{self.server_port}"
         self.files = dict(files)
         self.configs: list[dict[str, Any]] | None = None
         self.download_url = self.url

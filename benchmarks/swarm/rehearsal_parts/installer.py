@@ -1,0 +1,56 @@
+"""Build the organizer's installer, and serve it on loopback together with everything that it downloads."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks import ROOT
+from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
+from installer.build import choose_wheels
+from tests.installer.host import Host, serve
+from tests.installer.new_user import copy_dependencies, offer_linux_downloads
+from tests.installer.windows_user import offer_windows_python
+from tests.support import windows
+
+PORT = 8471
+"""uv's caches know packages by their URL, so a fixed port keeps them useful."""
+INSTALLER_URL = f"http://127.0.0.1:{PORT}/install"
+
+
+@contextmanager
+def serve_installer(folder: Path) -> Iterator[Host]:
+    """Follow the guide's step "Build the installer". `folder` keeps what a later rehearsal can use again."""
+    variables = os.environ | {"SKBUILD_BUILD_DIR": str(folder / "objects")}
+    for line in ("make wheel wheel-windows", f"make installer URL={INSTALLER_URL}"):
+        require_in_guide(line)
+        subprocess.run(shlex.split(line), cwd=ROOT, env=variables, stdout=sys.stderr, check=True)
+    wine_stamp = windows.DRIVE_C.with_name("configured").relative_to(ROOT)
+    subprocess.run(["make", wine_stamp], cwd=ROOT, stdout=sys.stderr, check=True)
+
+    with serve(folder / "web", PORT) as host:
+        shutil.copytree(ROOT / "build/installer", host.folder / "install", dirs_exist_ok=True)
+        _mirror_downloads(host)
+        yield host
+
+
+def _mirror_downloads(host: Host) -> None:
+    """Copy Python and the dependencies for both systems to the host, unless it has those of the current pins."""
+    pins = (ROOT / "constraints.txt").read_bytes() + (ROOT / "pyproject.toml").read_bytes()
+    stamp = host.folder / hashlib.sha256(pins).hexdigest()
+    if stamp.exists():
+        return
+    wheels = {system.name: wheel for system, wheel in choose_wheels(ROOT / "dist").items()}
+    linux_wheel = wheels["Linux-x86_64"]
+    offer_linux_downloads(host, linux_wheel.path, linux_wheel.python)
+    windows_wheel = wheels["Windows-AMD64"]
+    copy_dependencies(host, windows_wheel.path, windows_wheel.python, "windows", ["win_amd64"])
+    offer_windows_python(host)
+    stamp.touch()

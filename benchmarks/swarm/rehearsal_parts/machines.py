@@ -1,0 +1,173 @@
+"""The computers of the rehearsal. Each has its own home folder and its own host in the emulated network."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
+from spikemesh.run.monitor.statistics import NodeStatistics, read_statistics
+from tests.hang import HANG_S
+from tests.installer.windows_user import WindowsUser
+from tests.network.lab import Host
+from tests.support import windows
+
+INSTALL_TIMEOUT_S = 4 * HANG_S
+SHARED_VARIABLES = {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", "OMP_NUM_THREADS": "1"}
+"""All machines are really one, so each gets a single thread."""
+
+
+class Machine:
+    """A Linux computer. Whatever is typed into it goes to `log_path`, with its output.
+
+    `home` is kept between rehearsals, because installing again is then fast. Its nodes and keys are deleted.
+    """
+
+    system = "Linux"
+    nodes_folder = ".local/share/spikemesh/nodes"
+
+    def __init__(self, host: Host, home: Path, log_folder: Path) -> None:
+        self.host = host
+        self.home = home
+        self.log_path = log_folder / f"{host.name}.log"
+        self._node: subprocess.Popen[bytes] | None = None
+        for name in (self.nodes_folder, ".config"):
+            shutil.rmtree(home / name, ignore_errors=True)
+        home.mkdir(parents=True, exist_ok=True)
+
+    @property
+    def name(self) -> str:
+        return self.host.name
+
+    @property
+    def is_running(self) -> bool:
+        return self._node is not None
+
+    def install(self, command: str, mirror_variables: Mapping[str, str]) -> None:
+        """Type the install command. It runs outside the emulated network, because it downloads from loopback."""
+        self._wait_for_success(self._spawn(command, [], mirror_variables), INSTALL_TIMEOUT_S)
+
+    def run(self, line: str) -> str:
+        """Type a command of the guide, wait for it, and return its output."""
+        require_in_guide(line)
+        process = self._spawn(line, self.host.prefix, {}, stdout=subprocess.PIPE)
+        return self._wait_for_success(process, HANG_S)
+
+    def start_node(self, line: str) -> None:
+        """Type a `join` command of the guide, and leave it running."""
+        require_in_guide(line)
+        self._node = self._spawn(self._replace_program(line), self.host.prefix, {})
+
+    def stop_node(self, line: str = "spikemesh stop") -> None:
+        self.run(line)
+        self._wait_for_success(self._node, HANG_S)
+        self._node = None
+
+    def kill_node(self) -> None:
+        self.signal_node(signal.SIGKILL)
+        self._node.wait()
+        self._node = None
+
+    def signal_node(self, number: signal.Signals) -> None:
+        os.killpg(self._node.pid, number)
+
+    def check_node(self) -> None:
+        """Raise `RuntimeError` if the node has exited by itself."""
+        if self._node is not None and self._node.poll() is not None:
+            raise RuntimeError(f"{self.name} has exited with code {self._node.returncode}; see {self.log_path}")
+
+    def read_statistics(self) -> NodeStatistics | None:
+        """Return what `spikemesh status` would show, without the cost of starting it."""
+        folder = next((self.home / self.nodes_folder).glob("*"), None)
+        return None if folder is None else read_statistics(folder)
+
+    def _replace_program(self, line: str) -> str:
+        return line
+
+    def _build_terminal(self, line: str) -> list[str]:
+        return ["bash", "-c", line]
+
+    def _build_variables(self) -> dict[str, str]:
+        variables = {"HOME": str(self.home), "PATH": f"{self.home}/.local/bin:/usr/bin:/bin:/usr/sbin:/sbin"}
+        # Installing again deletes the compiled modules, unless they are elsewhere.
+        return variables | {"LANG": "C.UTF-8", "PYTHONPYCACHEPREFIX": str(self.home / "compiled")}
+
+    def _spawn(
+        self, line: str, prefix: Sequence[str], variables: Mapping[str, str], stdout: int | None = None
+    ) -> subprocess.Popen[bytes]:
+        with self.log_path.open("ab", buffering=0) as log:
+            log.write(f"$ {line}\n".encode())
+            return subprocess.Popen(
+                [*prefix, *self._build_terminal(line)],
+                cwd=self.home,
+                env={**self._build_variables(), **SHARED_VARIABLES, **variables},
+                stdin=subprocess.DEVNULL,
+                stdout=stdout or log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def _wait_for_success(self, process: subprocess.Popen[bytes], timeout_s: float) -> str:
+        output = process.communicate(timeout=timeout_s)[0] or b""
+        with self.log_path.open("ab") as log:
+            log.write(output)
+        if process.returncode:
+            raise RuntimeError(f"a command on {self.name} has exited with {process.returncode}; see {self.log_path}")
+        return output.decode(errors="replace")
+
+
+class Server(Machine):
+    """The organizer's computer, which uses the spikemesh of this clone."""
+
+    nodes_folder = "runs"
+
+    def _build_variables(self) -> dict[str, str]:
+        variables = super()._build_variables()
+        del variables["PYTHONPYCACHEPREFIX"]
+        variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
+        return variables
+
+
+class Attacker(Machine):
+    """A volunteer who has changed the installed program. It trains honestly until `attack` is called."""
+
+    def attack(self) -> None:
+        self._trigger_path.touch()
+
+    @property
+    def _trigger_path(self) -> Path:
+        return self.log_path.with_suffix(".attacks")
+
+    def _replace_program(self, line: str) -> str:
+        python = self.home / ".local/share/spikemesh/program/environment/bin/python"
+        program = [python, "-P", Path(__file__).with_name("attacker.py"), self._trigger_path]
+        return shlex.join(map(str, program)) + line.removeprefix("spikemesh")
+
+
+class WindowsMachine(Machine):
+    """A volunteer's computer under Wine. `programs` has the `curl` and `tar` that Windows would have."""
+
+    system = "Windows"
+    nodes_folder = "AppData/Local/spikemesh/nodes"
+
+    def __init__(self, host: Host, home: Path, log_folder: Path, programs: Path) -> None:
+        super().__init__(host, home, log_folder)
+        self._user = WindowsUser(home, programs)
+
+    def install(self, command: str, mirror_variables: Mapping[str, str]) -> None:
+        super().install(command, mirror_variables)
+        # Wine's server opens all sockets, so the next one must start inside the emulated network.
+        variables = os.environ | {"WINEPREFIX": str(windows.DRIVE_C.parent)}
+        subprocess.run(["wineserver", "--wait"], env=variables, timeout=HANG_S, check=True)
+
+    def _build_terminal(self, line: str) -> list[str]:
+        return self._user.build_terminal(line)
+
+    def _build_variables(self) -> dict[str, str]:
+        return self._user.variables | {"PYTHONPYCACHEPREFIX": windows.to_windows_path(self.home / "compiled")}

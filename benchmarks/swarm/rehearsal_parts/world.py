@@ -1,0 +1,133 @@
+"""The machines of a rehearsal and the network between them.
+
+server      The organizer's node, which is a sealer and writes the page. It has a public address.
+alice       The second sealer. It also has a public address.
+windows     A guest under Wine. Like all guests, it is behind its own NAT.
+steady      A guest that trains from start to end.
+slow        A guest that is frozen for two thirds of the time.
+attacker    A guest that becomes established, and then reverses its updates.
+commuter    A guest that stops, and comes back.
+quitter     A guest that is killed, and never comes back.
+latecomer   A guest that joins while the data server is down.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from benchmarks.swarm.rehearsal_parts.data_server import DataServer
+from benchmarks.swarm.rehearsal_parts.machines import Attacker, Machine, Server, WindowsMachine
+from spikemesh.run.monitor.statistics import NodeStatistics
+from tests.installer.windows_user import install_programs
+from tests.network.lab import Lab, both_ways
+from tests.network.test_relay import RelayProcess
+
+POLL_S = 0.25
+STALL_S = 900.0
+"""A wait fails if its condition does not hold after this long without any progress of the run."""
+LOSS = 0.01
+DELAY_S = 0.01
+FROZEN_POLLS = 4
+AWAKE_POLLS = 2
+
+
+class World:
+    """Everything that it starts ends with `stack`. The home folders are in `cache`, and all results in `output`."""
+
+    def __init__(self, stack: ExitStack, cache: Path, output: Path, data_files: Sequence[Path]) -> None:
+        self.output = output
+        self._start_s = time.monotonic()
+        self._lab = stack.enter_context(Lab())
+        self.relay = RelayProcess(self._lab.host("relay"))
+        self.relay.start()
+        stack.callback(self.relay.kill)
+        self.data_server = DataServer(self._lab.host("data"), data_files)
+        self.data_server.start()
+        stack.callback(self.data_server.stop)
+
+        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
+            return self._lab.host(name, nat=nat), cache / "homes" / name, output
+
+        self.server = Server(*place("server", nat=False))
+        self.alice = Machine(*place("alice", nat=False))
+        self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
+        self.steady = Machine(*place("steady"))
+        self.slow = Machine(*place("slow"))
+        self.attacker = Attacker(*place("attacker"))
+        self.commuter = Machine(*place("commuter"))
+        self.quitter = Machine(*place("quitter"))
+        self.latecomer = Machine(*place("latecomer"))
+        self.sealers = [self.server, self.alice]
+        self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
+        self.chores: list[Iterator[None]] = []
+        self.split()
+
+    @property
+    def running(self) -> list[Machine]:
+        return [machine for machine in (*self.sealers, *self.guests) if machine.is_running]
+
+    @property
+    def num_tokens(self) -> int:
+        """The run's progress, as the organizer sees it."""
+        stats = self.server.read_statistics()
+        return 0 if stats is None else stats.num_tokens
+
+    def log(self, text: str) -> None:
+        line = f"{time.monotonic() - self._start_s:6.0f} s {self.num_tokens:>12,} tokens  {text}\n"
+        sys.stderr.write(line)
+        with (self.output / "rehearsal.log").open("a") as file:
+            file.write(line)
+
+    def split(self, *side: Machine) -> None:
+        """Cut these machines off from the others and from the relay, but not from the data. Reconnect all others."""
+        others = [machine.host for machine in (*self.sealers, *self.guests) if machine not in side]
+        pairs = both_ways([machine.host for machine in side], [*others, self._lab.hosts["relay"]])
+        self._lab.set_faults(loss=LOSS, delay_s=DELAY_S, cut=pairs)
+
+    def wait(self, what: str, condition: Callable[[], object]) -> None:
+        """Wait for `condition`, and advance each chore at every poll.
+
+        Raises:
+            RuntimeError: If a node exits by itself.
+            TimeoutError: If the run makes no progress for `STALL_S`.
+        """
+        most_tokens = -1
+        while not condition():
+            if self.num_tokens > most_tokens:
+                most_tokens = self.num_tokens
+                deadline_s = time.monotonic() + STALL_S
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(f"this did not happen: {what}. The logs are in {self.output}")
+            time.sleep(POLL_S)
+            for machine in self.running:
+                machine.check_node()
+            for chore in self.chores:
+                next(chore, None)
+        self.log(what)
+
+    def wait_for(self, machine: Machine, what: str, condition: Callable[[NodeStatistics], object]) -> NodeStatistics:
+        """Wait until the statistics of a node meet `condition`, and return them."""
+
+        def holds() -> bool:
+            stats = machine.read_statistics()
+            return stats is not None and bool(condition(stats))
+
+        self.wait(f"{machine.name} {what}", holds)
+        return machine.read_statistics()
+
+    def slow_down(self, machine: Machine) -> Iterator[None]:
+        """A chore that freezes a node again and again, until it has finished training."""
+        while not is_done(machine.read_statistics()):
+            machine.signal_node(signal.SIGSTOP)
+            yield from [None] * FROZEN_POLLS
+            machine.signal_node(signal.SIGCONT)
+            yield from [None] * AWAKE_POLLS
+
+
+def is_done(stats: NodeStatistics | None) -> bool:
+    return stats is not None and stats.worker is not None and stats.worker.state == "done"
