@@ -7,9 +7,7 @@ typedef struct {
     sm_model *(*open)(const void *file, size_t size, const char **error);
     void (*close)(sm_model *model);
     void (*reset)(sm_model *model);
-    const sm_tokenizer *(*get_tokenizer)(const sm_model *model);
     size_t (*encode)(const sm_tokenizer *tokenizer, const uint8_t *text, size_t size, uint16_t *tokens);
-    int (*decode)(const sm_tokenizer *tokenizer, int token, uint8_t *bytes);
     int (*measure_word)(const uint8_t *text, size_t size);
     const float *(*step)(sm_model *model, int token, bool is_generated);
     float (*loss)(const sm_model *model, int token);
