@@ -71,16 +71,6 @@ def test_trace_has_every_spike(model: ModelWeights, trace: SpikeTrace) -> None:
     assert min(trace.rates.values()) > 0
 
 
-@pytest.mark.parametrize("num_bins", [1, 7, 1000])
-def test_binning_preserves_spike_counts(trace: SpikeTrace, num_bins: int) -> None:
-    for name, spikes in trace.spikes.items():
-        bins = trace.bin_spikes(name, num_bins)
-        size = spikes.shape[1]
-        sizes = np.diff([size * k // bins.shape[1] for k in range(bins.shape[1] + 1)])
-        assert bins.shape[1] == min(num_bins, size)
-        np.testing.assert_allclose(bins @ sizes, np.count_nonzero(spikes, axis=1))
-
-
 def test_copy_sources_say_what_the_copy_head_has_added() -> None:
     weights = make_random_weights(CONFIGS["full"])
     weights.arrays["head.w_out.weight"][:] = 0  # Only the copy head is left in the logits.

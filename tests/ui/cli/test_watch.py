@@ -1,7 +1,8 @@
-"""Tests that `spikemesh generate --watch` rejects bad arguments before it loads a model."""
+"""Tests that `spikemesh generate --watch` rejects bad arguments before it loads a model, and suits the console."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -25,3 +26,15 @@ def test_invalid_arguments_are_rejected(
     actual_code, _, err = run("generate", "--watch", *options)
     assert actual_code == code and reason in err
     assert [path.name for path in tmp_path.iterdir()] == ["there.svg"]
+
+
+@pytest.mark.parametrize("has_braille", [False, True])
+def test_a_console_without_braille_gets_ascii(run: Run, monkeypatch: pytest.MonkeyPatch, has_braille: bool) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.delenv("WT_SESSION", raising=False)
+    monkeypatch.delenv("TERM_PROGRAM", raising=False)
+    monkeypatch.setenv("TERM", "xterm" if has_braille else "linux")
+    if has_braille:
+        monkeypatch.setenv("WT_SESSION", "1")
+    code, out, _ = run("generate", "--watch", "--prompt", "Once", "--length", "0")
+    assert code == 0 and out.isascii() != has_braille

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Mapping
 from xml.etree import ElementTree
 
@@ -10,19 +11,19 @@ import pytest
 from rich.cells import cell_len
 
 from spikemesh.lm.inference.watch import CopySource, SpikeTrace
-from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
+from spikemesh.ui.display.raster import render_raster
 from spikemesh.ui.display.spike_figure import FORMATS, MAX_POPULATIONS, SpikeFigure
 
 TOKENS = (b"", b"a", b"\t", b"b\n", b"<b>", b" & \xc3", b"\xab", b"\x1b[2J", "春眠".encode() * 5, b" ab", b"c")
 
 
-def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127) -> SpikeTrace:
+def make_trace(sizes: Mapping[str, int], *, recalls: bool) -> SpikeTrace:
     rng = np.random.default_rng(len(sizes))
     length = len(TOKENS)
     spikes = {}
     for name, size in sizes.items():
         fires = rng.random((length, size)) < 0.3
-        spikes[name] = fires * rng.integers(1, max_event + 1, (length, size), np.uint8)
+        spikes[name] = fires * rng.integers(1, 128, (length, size), np.uint8)
     sources = (None, None, *(CopySource(position - 1, 1.0) for position in range(2, length)))
     return SpikeTrace(
         tokens=TOKENS,
@@ -32,35 +33,48 @@ def make_trace(sizes: Mapping[str, int], *, recalls: bool, max_event: int = 127)
     )
 
 
-@pytest.mark.parametrize("columns", [40, 80, 133])
+@pytest.mark.parametrize("columns", [30, 72, 80, 133])
 @pytest.mark.parametrize("num_blocks", [1, 834])
 @pytest.mark.parametrize("recalls", [False, True])
-def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool) -> None:
+@pytest.mark.parametrize("plain", [False, True])
+def test_raster_fits_the_terminal(columns: int, num_blocks: int, recalls: bool, plain: bool) -> None:
     sizes = {f"blocks.{number}.hidden": 9 * (number % 64 + 1) for number in range(num_blocks)} | {"output": 70}
-    lines = [*render_raster(make_trace(sizes, recalls=recalls), columns, plain=False)]
+    lines = [*render_raster(make_trace(sizes, recalls=recalls), columns, plain=plain)]
     assert max(map(cell_len, lines)) <= columns
     assert all(line.isprintable() for line in lines)
     assert "output"[:4] in lines[0]
-    is_incomplete = lines[-1].endswith(f" of {len(sizes)} layers of neurons fit")
-    assert is_incomplete == (len(lines[1].split()) - 1 < len(sizes))
-    assert len(lines) == len(TOKENS) + 3 + is_incomplete
+    assert not plain or all(line.isascii() for line in lines)
+    assert ("copied from" in lines[0]) == (recalls and columns >= 72)
+    num_layers = len(lines[1].split()) - 1
+    assert " ".join(lines[len(TOKENS) + 4 :]).endswith(f"from {num_layers} of {len(sizes)} layers.")
 
 
-@pytest.mark.parametrize(("plain", "letters"), [(False, BLOCKS), (True, ASCII)])
-@pytest.mark.parametrize(("max_event", "expected_shades"), [(1, {0, 3}), (127, {0, 1, 2, 3})])
-def test_raster_shows_larger_events_darker(
-    plain: bool, letters: str, max_event: int, expected_shades: set[int]
-) -> None:
-    trace = make_trace({"output": 30}, recalls=False, max_event=max_event)
+def count_marks(line: str) -> int:
+    """Count the bars and the Braille dots. Unicode lists a glyph's dots in its name, as in BRAILLE PATTERN DOTS-148."""
+    return line.count("|") + sum(len(unicodedata.name(char).partition("DOTS-")[2]) for char in line)
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_raster_has_one_mark_per_spike(plain: bool) -> None:
+    trace = make_trace({"input": 13, "output": 30}, recalls=False)
+    trace.spikes["input"][3] = trace.spikes["output"][3] = 0
     lines = [line for line in render_raster(trace, 80, plain=plain) if not line.startswith("generated")]
-    indent = lines[0].index("output")
-    rows = [line.replace("春", "..").replace("眠", "..")[indent:].ljust(30) for line in lines]
-    shades = np.array([letters.index(letter) for row in rows[2:] for letter in row])
-    levels = trace.spikes["output"].ravel()
-    assert set(shades) == expected_shades
-    assert np.array_equal(shades > 0, levels > 0)
-    assert (np.diff(shades[np.argsort(levels)]) >= 0).all()
-    assert not plain or all(line.isascii() for line in render_raster(trace, 80, plain=plain))
+    num_spikes = np.count_nonzero(np.hstack([*trace.spikes.values()]), axis=1)
+    assert [*map(count_marks, lines[2:-2])] == num_spikes.tolist()
+    assert "43 of 43 neurons" in lines[-1]
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_a_wide_layer_shows_single_neurons_from_end_to_end(plain: bool) -> None:
+    trace = make_trace({"output": 100_000}, recalls=False)
+    spikes = trace.spikes["output"]
+    spikes[:4] = 0
+    spikes[0, 0] = spikes[1, -1] = spikes[2] = 1
+    spikes[3, 1:100] = 1  # These lie between two neurons that are shown.
+    lines = [*render_raster(trace, 80, plain=plain)]
+    first, last, num_shown, between = map(count_marks, lines[2:6])
+    assert (first, last, between) == (1, 1, 0)
+    assert f"{num_shown} of 100,000 neurons" in lines[-1]
 
 
 @pytest.mark.parametrize("recalls", [False, True])
@@ -74,18 +88,11 @@ def test_figure_contains_the_text_and_each_population(recalls: bool) -> None:
 
 
 def test_raster_labels_each_line_with_its_token() -> None:
-    lines = [*render_raster(make_trace({"output": 30}, recalls=True), 120, plain=False)][2:]
+    lines = [*render_raster(make_trace({"output": 30}, recalls=True), 120, plain=False)][2:-2]
     labels = [line.split()[0] for line in lines]
     assert labels[1:8] == ["a", r"\t", r"b\n", "<b>", r"·&·\xc3", r"\xab", r"\x1b[2J"]
     assert labels[-3:] == ["generated", "·ab", "c"]  # The prompt ends within " ab".
     assert lines[-1].endswith("[ ab]")
-
-
-@pytest.mark.parametrize("size", [30, 1000])
-def test_silent_population_is_blank(size: int) -> None:
-    trace = make_trace({"output": size}, recalls=False)
-    trace.spikes["output"][:] = 0
-    assert not set(BLOCKS[1:]) & set("".join(render_raster(trace, 80, plain=False)))
 
 
 def test_views_of_a_deep_model_span_its_depth() -> None:

@@ -1,4 +1,4 @@
-"""Reduce recorded events to what a spike raster can show, in the terminal, in a figure or on the dashboard.
+"""Reduce recorded events to what a spike raster can show: some of the neurons, and a few shades.
 
 A raster plots which neurons fired at which token. An event's *level* is its size: 0 for silence, or 1 to `max_event`.
 """

@@ -68,14 +68,6 @@ class SpikeTrace:
         """The mean fraction of neurons that fire per token, by population name."""
         return {name: int(np.count_nonzero(spikes)) / spikes.size for name, spikes in self.spikes.items()}
 
-    def bin_spikes(self, name: str, num_bins: int) -> npt.NDArray[np.float64]:
-        """Return the fraction that fired in each bin of adjacent neurons of a population: [L, min(num_bins, N)]."""
-        spikes = self.spikes[name]
-        size = spikes.shape[1]
-        starts = np.arange(min(num_bins, size)) * size // min(num_bins, size)
-        sums = np.add.reduceat(spikes > 0, starts, axis=1, dtype=np.float64)
-        return np.asarray(sums / np.diff(np.append(starts, size)))
-
 
 def check_length(prompt: bytes, num_bytes: int) -> None:
     """Raise `ValueError` if the prompt and the output together exceed `MAX_BYTES`. This needs no model."""

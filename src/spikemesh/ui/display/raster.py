@@ -1,22 +1,26 @@
 """Draw a spike raster in the terminal for `spikemesh generate --watch`.
 
-Each line of the raster shows one token, and the spikes that each *population* (layer of neurons) fired for that token.
-A spike, or *event*, has an integer size. If the model has a *copy head*, which raises the logits of recent tokens, the
-line also shows the *copy source*: the earlier occurrence of the token that has contributed most.
+Each line shows one token, with a mark for each neuron that fired for it. As in the playground, these are evenly spaced
+neurons of evenly spaced *populations* (layers of neurons). If the model has a *copy head*, which raises the logits of
+recent tokens, the line also shows the *copy source*: the earlier occurrence of the token that has contributed most.
 """
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+import numpy.typing as npt
 from rich.cells import cell_len, set_cell_size
 
-from spikemesh.lm.inference.shading import NUM_SHADES, shade_events, spread_indices
+from spikemesh.lm.inference.shading import spread_indices
 from spikemesh.lm.inference.watch import SpikeTrace
 
-BLOCKS = " ░▓█"
-ASCII = " .o#"
-"""The glyphs for silence and for the three shades of an event, in Unicode and in ASCII."""
+BRAILLE = "".join(chr(0x2800 + dots) for dots in range(256))
+"""The glyphs for eight neurons. Bit i of the index says whether neuron i fired, and Unicode gives each bit a dot."""
+ASCII = ".|"
+"""The glyphs for one neuron."""
 
 END_OF_TEXT_LABEL = "<eot>"
 MAX_TOKEN_SHARE = 1 / 7
@@ -30,14 +34,12 @@ SOURCE_COLUMNS = 14
 """The width of a copy source in its brackets, together with the text before it."""
 COPY_COLUMNS = 11 + SOURCE_COLUMNS
 """The copy head's share and the position take 11 columns."""
+MIN_COLUMNS_WITH_SOURCES = 72
+"""A narrower terminal omits the copy sources, which would leave little room for spikes."""
 
 
 def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[str]:
-    """Yield the lines of the raster.
-
-    Normally each character shows the size of one neuron's event. If a population has too many neurons for that, each
-    character stands for a group of neurons. The three shades then mean that the group fired at 1, 2 and 3 times
-    the population's mean rate.
+    """Yield the lines of the raster, and then a legend.
 
     Args:
         trace: The recorded spikes.
@@ -47,43 +49,54 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
     tokens = [_escape_token(token, plain=plain) for token in trace.tokens]
     token_width = min(max(map(cell_len, tokens)), int(columns * MAX_TOKEN_SHARE))
     token_width = max(token_width, len(END_OF_TEXT_LABEL))
-    indent = token_width + 1
-    available = columns - indent - (0 if trace.copy_sources is None else COPY_COLUMNS)
+    shows_sources = trace.copy_sources is not None and columns >= MIN_COLUMNS_WITH_SOURCES
+    available = columns - token_width - (COPY_COLUMNS if shows_sources else 0)
+
+    # Each population takes `width` columns, and a blank before them.
     all_names = list(trace.spikes)
     num_digits = len(str(len(all_names) // 2))  # A block has two populations.
     min_width = num_digits + NAME_COLUMNS
     num_fitting = max(1, available // (min_width + 1))
     names = [all_names[index] for index in spread_indices(len(all_names), num_fitting)]
     width = max(min_width, available // len(names) - 1)
-    labels = {name: name.removeprefix("blocks.")[:width] for name in names}
-    rasters = {}
-    for name, label in labels.items():
-        rows = _render_population(trace, name, width, ASCII if plain else BLOCKS)
-        rasters[name] = [row.ljust(len(label)) for row in rows]
-    titles = [labels[name].ljust(len(rows[0])) for name, rows in rasters.items()]
-    copy_title = "" if trace.copy_sources is None else " copied from"
-    rates = [f"{trace.rates[name]:.2f}".ljust(len(rows[0])) for name, rows in rasters.items()]
-    yield (" " * indent + " ".join(titles) + copy_title).rstrip()
-    yield ("rate".ljust(indent) + " ".join(rates)).rstrip()
+    neurons_per_glyph = 1 if plain else 8
+
+    def format_line(label: str, cells: Sequence[str], end: str = "") -> str:
+        padded = [cell[:width].ljust(width) for cell in cells]
+        return (" ".join([set_cell_size(label, token_width), *padded]) + end).rstrip()
+
+    rasters = []
+    num_shown = 0
+    for name in names:
+        spikes = trace.spikes[name]
+        neurons = spread_indices(spikes.shape[1], width * neurons_per_glyph)
+        rasters.append(_render_spikes(spikes[:, neurons] > 0, plain=plain))
+        num_shown += len(neurons)
+
+    titles = [name.removeprefix("blocks.") for name in names]
+    yield format_line("", titles, " copied from" if shows_sources else "")
+    yield format_line("rate", [f"{trace.rates[name]:.2f}" for name in names])
     num_prompt_tokens = trace.num_prompt_tokens
     for position, token in enumerate(tokens):
         if position == num_prompt_tokens:
             yield "generated text starts here"
-        line = " ".join([set_cell_size(token, token_width), *(rows[position] for rows in rasters.values())])
-        yield (line + _format_copy_source(trace, position)).rstrip()
-    if len(names) < len(all_names):
-        yield f"{len(names)} of {len(all_names)} layers of neurons fit"
+        source = _format_copy_source(trace, position) if shows_sources else ""
+        yield format_line(token, [rows[position] for rows in rasters], source)
+
+    num_neurons = sum(spikes.shape[1] for spikes in trace.spikes.values())
+    legend = (
+        f"Each {ASCII[1] if plain else 'dot'} is a spike. You see {num_shown:,} of {num_neurons:,} neurons, "
+        f"from {len(names)} of {len(all_names)} layers."
+    )
+    yield ""
+    yield from textwrap.wrap(legend, columns)
 
 
-def _render_population(trace: SpikeTrace, name: str, columns: int, glyphs: str) -> Sequence[str]:
-    """Return one row of glyphs per token, from the population's event sizes [tokens, neurons]."""
-    levels = trace.spikes[name]
-    if levels.shape[1] <= columns:
-        shades = shade_events(levels)
-    else:
-        bins = trace.bin_spikes(name, columns)
-        shades = (bins / (trace.rates[name] or 1.0)).round().clip(0, NUM_SHADES).astype(levels.dtype)
-    return ["".join(glyphs[shade] for shade in row) for row in shades.tolist()]
+def _render_spikes(fired: npt.NDArray[np.bool_], *, plain: bool) -> list[str]:
+    """Return one row of glyphs per token, from whether each neuron fired: [tokens, neurons]."""
+    glyphs = ASCII if plain else BRAILLE
+    indices = fired if plain else np.packbits(fired, axis=1, bitorder="little")
+    return ["".join(glyphs[index] for index in row) for row in indices.tolist()]
 
 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:

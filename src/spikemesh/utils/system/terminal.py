@@ -83,6 +83,18 @@ def enable_escapes(stream: TextIO) -> bool:
     return True
 
 
+def has_small_font(stream: TextIO) -> bool:
+    """Return whether `stream` is a console that accepts any character, but cannot draw rare ones such as Braille.
+
+    These are Linux's virtual console and the classic console of Windows. Newer terminals identify themselves there.
+    """
+    if not stream.isatty():
+        return False
+    if sys.platform == "win32":
+        return "WT_SESSION" not in os.environ and "TERM_PROGRAM" not in os.environ
+    return os.environ.get("TERM") == "linux"
+
+
 def use_utf8_streams() -> None:
     """Make pipes and files carry the same bytes as on Linux. Windows would use a legacy code page and CRLF."""
     if sys.platform == "win32":

@@ -28,6 +28,7 @@ from spikemesh.ui.display.formatting import format_compact, sanitize_text
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.system.terminal import has_small_font
 
 if TYPE_CHECKING:
     from spikemesh.lm.inference.runtime import Session
@@ -108,9 +109,9 @@ def generate(
     The model generates one token at a time, until it ends the text or reaches --length. It is recurrent, so memory use
     does not grow with the length of the text. The speed is shown in a terminal, and included in --json.
 
-    With --watch, each line shows one token of the text and the spikes that it caused in each layer of neurons. If the
-    model has a copy head, the line of a repeated token also shows how much of its odds it owes to that head, and the
-    position and context of the earlier occurrence that it was copied from.
+    With --watch, each line shows one token of the text, with a dot for each neuron that fired. A wider terminal shows
+    more neurons. If the model has a copy head, the line of a repeated token also shows how much of its odds it owes to
+    that head, and the position and context of the earlier occurrence that it was copied from.
 
     \b
     Examples:
@@ -210,14 +211,12 @@ def _record_spikes(
 
 def _print_spikes(trace: SpikeTrace) -> None:
     """Print the text, then one line of spikes for each of its tokens, and a legend."""
-    from spikemesh.ui.display.raster import ASCII, BLOCKS, render_raster
+    from spikemesh.ui.display.raster import BRAILLE, render_raster
 
-    plain = not can_print(BLOCKS)
+    plain = has_small_font(sys.stdout) or not can_print(BRAILLE)
     print(sanitize_text(trace.text.decode(errors="replace")), end="\n\n")
     for line in render_raster(trace, shutil.get_terminal_size().columns, plain=plain):
         print(line)
-    shades = (ASCII if plain else BLOCKS)[1:]
-    print(f"\n{shades} are small to large events, or 1 to 3 times the layer's mean rate if neurons share a column.")
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:
