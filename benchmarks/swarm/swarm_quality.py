@@ -1,8 +1,8 @@
 """Run `spikemesh demo` end to end, and compare the merged model with its baselines.
 
-Each demo starts four volunteer processes, kills one with SIGKILL, and lets another join late. The wall time is that of
-the default demo, with its dashboard. `--compare` then trains two baselines: a centralized run on as many tokens as the
-whole swarm, and a single worker on as many as the busiest volunteer. Each seed takes about eight minutes on two
+Each demo starts three members and a guest, kills a member with SIGKILL, and lets another join late. The wall time is
+that of the default demo, with its dashboard. `--compare` then trains two baselines: a centralized run on as many tokens
+as the whole swarm, and a single worker on as many as the busiest volunteer. Each seed takes about eight minutes on two
 cores.
 """
 
@@ -56,6 +56,8 @@ def report_demo(report: Report, name: str, run: dict[str, Any]) -> None:
     per_parameter = "bytes per parameter"
     digests = {volunteer["digest"] for volunteer in volunteers}
     report.at_most(f"{name}.different_digests", len(digests), "digests", target=1, note=f"{len(volunteers)} volunteers")
+    [guest] = [volunteer for volunteer in volunteers if volunteer["role"] == "guest"]
+    report.record(f"{name}.guest_updates", guest["num_updates"], "updates", note=f"used, of {guest['num_rounds']}")
     is_default = report.arguments.preset == DEFAULT_PRESET
     worker_bytes = [volunteer["num_bytes"] for volunteer in volunteers]
     note = f"all volunteers, who share one budget; the busiest has {max(worker_bytes):,}"

@@ -22,6 +22,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
+from spikemesh.ui.demo.runner import BUDGET_FACTOR
 from tests import hang
 from tests.hang import HANG_S
 from tests.machine import needs_posix
@@ -239,10 +240,14 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
     report = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
     workers = report["workers"]
-    assert len(workers) == 5 and report["num_updates"] >= 4 * 20 and report["baselines"] is None
+    assert len(workers) == 5 and report["num_updates"] >= BUDGET_FACTOR * 20 and report["baselines"] is None
     assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
-    assert {record.body.name for record in read_records(first.path)} <= {worker["name"] for worker in workers}
-    assert "Held-out loss" in (tmp_path / "demo" / "report.html").read_text("utf-8")
+    updates = [record.body for record in read_records(first.path)]
+    assert {update.name for update in updates if update.pool is None} <= {worker["name"] for worker in workers}
+    [guest] = [worker for worker in workers if worker["role"] == "guest"]
+    assert guest["num_tokens"] == sum(update.num_tokens for update in updates if update.pool is not None) > 0
+    html = (tmp_path / "demo" / "report.html").read_text("utf-8")
+    assert "Held-out loss" in html and f"{guest['name']} had only the public ticket" in html
 
     # The baselines need neither the options of the first command nor another start of the workers.
     status = first.status_path.read_bytes()

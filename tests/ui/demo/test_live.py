@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import io
 
+from msgspec.structs import replace
 from rich.console import Console
+from rich.live import Live
 
+from spikemesh.run.monitor.pooling import GuestStatistics
 from spikemesh.ui.demo.live import Row, SwarmDisplay, render_table
 from tests.ui.demo.statistics import OTHER, make_statistics
 
+GUEST = replace(make_statistics(), role="guest", guest=GuestStatistics(), num_own_tokens=27_800)
 ROWS = [
-    Row("worker-1", True, make_statistics()),
+    Row("worker-1", True, GUEST),
     Row("worker-2", False, None),
     Row("worker-3", True, make_statistics(OTHER, loss=None, progress=0.0)),
     Row("worker-4", True, None),
@@ -22,9 +26,17 @@ def test_table_fits_80_columns_and_colors_digests() -> None:
     console.print(render_table(ROWS))
     html = console.export_html(clear=False)
     _, training, offline, fresh, starting = console.export_text().splitlines()
-    assert all(value in training for value in ("worker-1", "training", " 12 ", "2.741", "10.4k", "27.8k", "3f9a5b"))
+    assert all(value in training for value in ("guest", "training", " 12 ", "2.741", "10.4k", "27.8k", "3f9a5b"))
     assert offline.split() == ["worker-2", "offline"] and starting.split() == ["worker-4", "starting"]
     assert "–" in fresh and "#3f9a5b" in html and "#d41e60" in html
+
+
+def test_terminal_shows_the_table_and_the_progress() -> None:
+    file = io.StringIO()
+    console = Console(file=file, width=80, force_terminal=True, color_system=None)
+    with Live(console=console, auto_refresh=False) as live:
+        SwarmDisplay(console, live).update(ROWS)
+    assert "worker-4" in file.getvalue() and "1M of 2M tokens" in file.getvalue()
 
 
 def test_log_has_periodic_lines_and_events() -> None:
@@ -35,5 +47,5 @@ def test_log_has_periodic_lines_and_events() -> None:
         display.update(ROWS)
         now_s += 1
     display.log("worker-2 was restarted")
-    summary = "3 workers · 1M of 2M tokens (50 %) · loss 2.741 bpb"
+    summary = "3 workers (1 guest) · 1M of 2M tokens (50 %) · loss 2.741 bpb"
     assert file.getvalue() == f"[  0:00] {summary}\n[  0:10] {summary}\n[  0:15] worker-2 was restarted\n"

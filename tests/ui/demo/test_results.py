@@ -13,7 +13,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.baselines import Baseline, Baselines
 from spikemesh.ui.demo.results import Results, WorkerResult, describe_results, evaluate_demo
 from spikemesh.ui.demo.runner import DemoOptions
-from spikemesh.ui.demo.swarm import LATE, NAMES
+from spikemesh.ui.demo.swarm import GUEST, LATE, NAMES
 from tests.ui.cli.conftest import Run, run  # noqa: F401
 from tests.ui.demo.statistics import EQUAL, OTHER, make_statistics
 
@@ -23,7 +23,17 @@ RESULTS = Results(
     num_parameters=1000,
     density=0.25,
     workers=[
-        WorkerResult(name=name, digest=EQUAL, num_tokens=9, num_bytes=25, num_starts=1, peak_rss_bytes=1)
+        WorkerResult(
+            name=name,
+            role="guest" if name == GUEST else "member",
+            digest=EQUAL,
+            num_rounds=4,
+            num_updates=3,
+            num_tokens=9,
+            num_bytes=25,
+            num_starts=1,
+            peak_rss_bytes=1,
+        )
         for name in NAMES
     ],
     loss_nats=1.25,
@@ -93,6 +103,11 @@ def test_gap_is_shown_only_if_centralized_training_is_better(centralized_nats: f
     results = msgspec.structs.replace(RESULTS, baselines=Baselines(single_worker=single, centralized=centralized))
     rows = dict(describe_results(results))
     assert "Centralized" in rows and rows.get("Gap closed", "")[:4] == closed
+
+
+def test_results_name_the_guest_and_its_credit() -> None:
+    text = dict(describe_results(RESULTS))["Guest"]
+    assert GUEST in text and "3 of its 4 updates" in text and "20 %" in text
 
 
 def test_differing_final_digests_fail_the_demo(tmp_path: Path) -> None:

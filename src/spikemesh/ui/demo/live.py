@@ -1,7 +1,8 @@
 """Show the demo's workers: as a live table on a terminal, and as a line every ten seconds otherwise.
 
 The demo's loop polls each worker's saved statistics, and passes them to `SwarmDisplay.update`. The *digest* is a hash
-of a worker's merged weights, so the workers agree when their digests are equal.
+of a worker's merged weights, so the workers agree when their digests are equal. A worker's *credit* is the number of
+its tokens that count.
 """
 
 from __future__ import annotations
@@ -11,16 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import NamedTuple
 
-from rich.console import Console
+from rich.console import Console, Group
 from rich.live import Live
-from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.display.formatting import format_bpb, format_compact, format_log_time
 from spikemesh.ui.display.progress import LINE_PERIOD_S
-from spikemesh.utils.units import format_token_progress
+from spikemesh.utils.units import format_count, format_token_progress
 
 
 class Row(NamedTuple):
@@ -42,7 +42,7 @@ class SwarmDisplay:
 
     def update(self, rows: Sequence[Row]) -> None:
         if self._live is not None:
-            self._live.update(render_table(rows), refresh=True)
+            self._live.update(Group(render_table(rows), summarize(rows)), refresh=True)
         elif self._clock() >= self._next_line_s:
             self._next_line_s = self._clock() + LINE_PERIOD_S
             self.log(summarize(rows))
@@ -61,20 +61,20 @@ def show_swarm() -> Iterator[SwarmDisplay]:
 
 def render_table(rows: Sequence[Row]) -> Table:
     """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
-    headers = ("worker", "state", "", "round", "loss (bpb)", "tokens/s", "bytes/s", "digest")
+    headers = ("worker", "role", "state", "round", "loss (bpb)", "tokens/s", "credit", "digest")
     table = Table(*headers, box=None, header_style="dim")
     for name, is_running, statistics in rows:
         if statistics is None or (status := statistics.worker) is None:
-            table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
+            table.add_row(name, "", Text("starting", "yellow") if is_running else Text("offline", "red"))
             continue
         table.add_row(
             name,
+            Text(statistics.role, "" if statistics.guest is None else "cyan"),
             Text(status.state, "green"),
-            ProgressBar(total=1, completed=statistics.progress, width=10),
             str(status.round),
             "–" if status.loss is None else format_bpb(status.loss),
             format_compact(status.tokens_per_s),
-            format_compact(status.bytes_per_s),
+            format_compact(statistics.num_own_tokens),
             Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
         )
     return table
@@ -85,6 +85,8 @@ def summarize(rows: Sequence[Row]) -> str:
     nodes = [row.statistics for row in rows if row.statistics]
     statuses = [node.worker for node in nodes if node.worker]
     parts = [f"{sum(row.is_running for row in rows)} workers"]
+    if num_guests := sum(node.guest is not None for node in nodes):
+        parts[0] += f" ({format_count(num_guests, 'guest')})"
     if nodes:
         newest = max(nodes, key=lambda node: node.num_tokens)
         parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))

@@ -1,8 +1,7 @@
 """Evaluate a finished demo from the workers' folders, and describe its results.
 
-The demo has five workers. Four start together, each on a quarter of the data, and the fifth joins late. The first one,
-the *founder*, created the run. A *digest* is a hash of a worker's merged weights. Once all digests are equal, the
-founder's folder stands for all of them.
+The demo has five workers, and the first one, the *founder*, created the run. A *digest* is a hash of a worker's merged
+weights. Once all digests are equal, the founder's folder stands for all of them.
 
 `runner` calls `evaluate_demo`, fills in `wall_s` and `baselines`, and saves the `Results` as `report.json`.
 """
@@ -34,10 +33,16 @@ FP32_BYTES = 4
 
 
 class WorkerResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One worker's final state. `num_tokens` and `num_bytes` measure the text of its updates in the merged model."""
+    """One worker's final state. Of its `num_rounds` rounds, `num_updates` are in the merged model.
+
+    `num_tokens` and `num_bytes` measure the text of those updates.
+    """
 
     name: str
+    role: str
     digest: str
+    num_rounds: int
+    num_updates: int
     num_tokens: int
     num_bytes: int
     num_starts: int
@@ -82,7 +87,7 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
         raise SpikemeshError(f"the workers did not all stop with the same digest. See the logs in {folder}.")
     record_set = read_records(folder / FOUNDER)
     records = list(record_set)
-    tokens = {node.id: record_set.count_credit(bytes.fromhex(node.id)).num_tokens for node in nodes.values()}
+    credit = {name: record_set.count_credit(bytes.fromhex(node.id)) for name, node in nodes.items()}
     update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
     model = load_model_file(folder / FOUNDER)
@@ -92,15 +97,18 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
     return Results(
         seed=seed,
-        num_updates=len(records),
+        num_updates=sum(own.num_updates for own in credit.values()),
         num_parameters=num_parameters,
         density=model.config.layout.density,
         workers=[
             WorkerResult(
                 name=name,
+                role=node.role,
                 digest=node.digest,
-                num_tokens=tokens[node.id],
-                num_bytes=_estimate_bytes(node, tokens[node.id]),
+                num_rounds=0 if node.worker is None else node.worker.round,
+                num_updates=credit[name].num_updates,
+                num_tokens=credit[name].num_tokens,
+                num_bytes=_estimate_bytes(node, credit[name].num_tokens),
                 num_starts=node.num_starts,
                 peak_rss_bytes=node.peak_rss_bytes,
             )
@@ -126,6 +134,14 @@ def _describe_text(num_tokens: int, num_bytes: int) -> str:
     return f"{format_compact(num_tokens)} tokens ({format_bytes(num_bytes)} of text)"
 
 
+def _describe_guest(guest: WorkerResult, num_run_tokens: int) -> str:
+    share = format_percent(guest.num_tokens / num_run_tokens, 0)
+    return (
+        f"{guest.name} had only the public ticket; {guest.num_updates} of its {guest.num_rounds} updates passed "
+        f"screening and count ({share} of all tokens)"
+    )
+
+
 def describe_results(results: Results) -> list[tuple[str, str]]:
     """Return (label, text) rows for the terminal and the HTML report."""
     num_tokens = sum(worker.num_tokens for worker in results.workers)
@@ -138,6 +154,7 @@ def describe_results(results: Results) -> list[tuple[str, str]]:
         ("Model", f"{results.num_parameters:,} trainable parameters"),
         ("Training", f"{results.num_updates} updates, {_describe_text(num_tokens, num_bytes)}"),
         ("Wall time", format_duration(results.wall_s)),
+        *(("Guest", _describe_guest(worker, num_tokens)) for worker in results.workers if worker.role == "guest"),
         ("Churn", f"{KILLED} was killed and restarted, and {LATE} joined late"),
         ("Agreement", f"all {len(results.workers)} workers have the same weights (digest {digest})"),
         ("Update size", f"{encoded:.2f} bytes per parameter, {FP32_BYTES / encoded:.0f} times smaller than fp32"),

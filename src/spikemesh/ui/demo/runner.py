@@ -1,4 +1,4 @@
-"""The demo's main flow: create a run, train it with local workers, evaluate it, and write a report.
+"""The demo's main flow: create a public run, train it with local workers, evaluate it, and write a report.
 
 The demo's folder holds one folder per worker. The run is created in the folder of the first worker, the *founder*.
 `demo.json` is written first, and marks the demo's folder as one that may be deleted for a new demo. `report.json` is
@@ -39,6 +39,9 @@ from spikemesh.utils.units import quote_path
 
 T = TypeVar("T")
 
+BUDGET_FACTOR = NUM_FIRST_WORKERS - 0.5
+"""The demo's budget is this many times the preset's. The founder spends half of its time on screening and scoring."""
+
 
 class DemoOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of `demo.json`. The baselines need these options, and may be trained by a later command."""
@@ -63,8 +66,8 @@ def run_demo(
     Args:
         folder: Holds the workers' folders and the report.
         data: The dataset. None means that of the finished demo in `folder`, or else Python's standard library.
-        seed: Seeds the initial weights and the batch order.
-        preset: A preset name or the path of a TOML file. The demo's budget is the preset's for each of four workers.
+        seed: Seeds the initial weights, the sample and the baselines. Each worker derives its batch order from its key.
+        preset: A preset name or the path of a TOML file.
         fresh: Delete an existing demo in `folder` first.
         compare: Also train two baselines without a swarm: a single worker, and centralized training on all data.
         dashboard_url: Where the caller serves the founder's dashboard, if it does. It is printed before training.
@@ -135,14 +138,21 @@ def _train(folder: Path, options: DemoOptions, preset: str, dashboard_url: str |
         founder = RunFolder(folder / FOUNDER)
         data = corpus if options.data else None
         worker_options = choose_founder_options(decode_dataset(options.data), corpus.listing) if options.data else {}
-        overrides = {BUDGET_KEY: NUM_FIRST_WORKERS * load_preset(preset).train.budget_tokens}
+        train_config = load_preset(preset).train
         create_run(
-            founder, data=data, name="demo", preset=preset, overrides=overrides, seed=options.seed, progress=progress
+            founder,
+            data=data,
+            name="demo",
+            preset=preset,
+            overrides={BUDGET_KEY: round(BUDGET_FACTOR * train_config.budget_tokens)},
+            seed=options.seed,
+            public=True,
+            progress=progress,
         )
     if dashboard_url is not None:
         Console().print(Text.assemble("\n  Watch the run live at ", (dashboard_url, "bold cyan"), "\n"), soft_wrap=True)
 
-    train_swarm(folder, seed=options.seed, options=worker_options)
+    train_swarm(folder, round_tokens=train_config.round_tokens, options=worker_options)
     with show_progress() as progress:
         results = evaluate_demo(folder, corpus, seed=options.seed, progress=progress)
     return msgspec.structs.replace(results, wall_s=time.monotonic() - start_s)

@@ -24,9 +24,7 @@ def demo(
         ),
     ] = None,
     data: Annotated[str | None, typer.Option(metavar="DATASET", help=f"Dataset to train on. {DATA_HELP}")] = None,
-    seed: Annotated[
-        int, typer.Option(min=0, max=MAX_SEED // 1000 - 1, help="Seed for the initial weights and the batch order.")
-    ] = 0,
+    seed: Annotated[int, typer.Option(min=0, max=MAX_SEED, help="Seed for the initial weights.")] = 0,
     preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
     fresh: Annotated[bool, typer.Option("--fresh", help="Delete the demo in the folder and start over.")] = False,
     compare: Annotated[
@@ -35,12 +33,12 @@ def demo(
     dashboard: Annotated[bool, typer.Option(help="Serve a live dashboard while the workers train.")] = True,
     dashboard_bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
 ) -> None:
-    """Train a model with four workers on this machine.
+    """Train a model in a public run with five workers on this machine.
 
-    Each worker is a separate process that reads the dataset in its own order, and a dashboard shows the run live.
-    Partway through, one worker is killed and later restarted, and a fifth joins. At the end, the demo checks that
-    all workers have the same weights, evaluates the model, and writes report.html and report.json. With the
-    default preset, this takes about 4 minutes on two cores.
+    Each worker is a separate process that joins with a ticket, and a dashboard shows the run live. One is a guest: it
+    has no invite, so its updates are screened. Partway through, one worker is killed and later restarted, and the fifth
+    joins. At the end, the demo checks that all workers have the same weights, evaluates the model, and writes
+    report.html and report.json. With the default preset, this takes about 4 minutes on two cores.
 
     With --compare, the demo then trains two baselines. One trains on as many tokens as all workers together,
     and the other on as many as the busiest worker.
