@@ -69,7 +69,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> FakeRun:
     seconds = itertools.count(step=10)  # A healthy run thus takes much longer than a stall may.
     monkeypatch.setattr(swarm, "time", SimpleNamespace(monotonic=seconds.__next__, time=float, sleep=lambda _: None))
     monkeypatch.setattr(swarm, "NodeProcess", lambda folder, _: FakeWorker(run, folder.path))
-    monkeypatch.setattr(swarm, "get_current_ticket", lambda *_: "invite")
+    monkeypatch.setattr(swarm, "get_current_ticket", lambda folder, invite: "invite")
     return run
 
 

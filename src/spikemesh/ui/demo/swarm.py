@@ -17,7 +17,6 @@ from spikemesh.run.config.node_config import decode_dataset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.swarm.crdt import DEFAULT_INVITE
 from spikemesh.ui.demo.live import Row, SwarmDisplay, show_swarm
 from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, NodeProcess, have_converged
 from spikemesh.ui.display.progress import show_progress
@@ -165,7 +164,7 @@ def _start_first_workers(workers: Mapping[str, NodeProcess]) -> str:
         progress.begin("starting the workers", 0)
         founder.start(str(founder.folder.path))
         public_ticket = founder.wait_for_ticket()
-        invite_ticket = get_current_ticket(founder.folder, DEFAULT_INVITE)
+        invite_ticket = get_current_ticket(founder.folder, invite="default")  # Every new run has this invite.
         workers[GUEST].start(public_ticket)
         for name in FIRST_MEMBERS[1:]:
             workers[name].start(invite_ticket)

@@ -10,8 +10,6 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 
-import numpy as np
-import numpy.typing as npt
 from rich.cells import cell_len, set_cell_size
 
 from spikemesh.lm.inference.shading import spread_indices
@@ -59,18 +57,18 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
     num_fitting = max(1, available // (min_width + 1))
     names = [all_names[index] for index in spread_indices(len(all_names), num_fitting)]
     width = max(min_width, available // len(names) - 1)
-    neurons_per_glyph = 1 if plain else 8
 
     def format_line(label: str, cells: Sequence[str], end: str = "") -> str:
         padded = [cell[:width].ljust(width) for cell in cells]
         return (" ".join([set_cell_size(label, token_width), *padded]) + end).rstrip()
 
+    glyphs = ASCII if plain else BRAILLE
     rasters = []
     num_shown = 0
     for name in names:
         spikes = trace.spikes[name]
-        neurons = spread_indices(spikes.shape[1], width * neurons_per_glyph)
-        rasters.append(_render_spikes(spikes[:, neurons] > 0, plain=plain))
+        neurons = spread_indices(spikes.shape[1], width * _count_neurons_per_glyph(glyphs))
+        rasters.append([_render_spikes(events, glyphs) for events in spikes[:, neurons].tolist()])
         num_shown += len(neurons)
 
     titles = [name.removeprefix("blocks.") for name in names]
@@ -92,11 +90,18 @@ def render_raster(trace: SpikeTrace, columns: int, *, plain: bool) -> Iterator[s
     yield from textwrap.wrap(legend, columns)
 
 
-def _render_spikes(fired: npt.NDArray[np.bool_], *, plain: bool) -> list[str]:
-    """Return one row of glyphs per token, from whether each neuron fired: [tokens, neurons]."""
-    glyphs = ASCII if plain else BRAILLE
-    indices = fired if plain else np.packbits(fired, axis=1, bitorder="little")
-    return ["".join(glyphs[index] for index in row) for row in indices.tolist()]
+def _count_neurons_per_glyph(glyphs: str) -> int:
+    return len(glyphs).bit_length() - 1
+
+
+def _render_spikes(events: Sequence[int], glyphs: str) -> str:
+    """Return the glyphs for one token's events, which are 0 for a silent neuron."""
+    group_size = _count_neurons_per_glyph(glyphs)
+    row = ""
+    for start in range(0, len(events), group_size):
+        group = events[start : start + group_size]
+        row += glyphs[sum(1 << bit for bit, event in enumerate(group) if event)]
+    return row
 
 
 def _format_copy_source(trace: SpikeTrace, position: int) -> str:
