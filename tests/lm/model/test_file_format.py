@@ -30,6 +30,7 @@ from spikemesh.swarm.codec import read_metadata, read_tensor_file, view_weights,
 from spikemesh.utils.files import capacity
 from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
 from tests.lm.model.conftest import FULL_CONFIG
+from tests.machine import count_open_files
 from tests.support.tokenizer import OTHER_TOKENIZER
 
 TOKENS = torch.tensor([[END_OF_TEXT, *b"def area(width, height):"]])
@@ -157,6 +158,18 @@ DAMAGE: list[Callable[[dict[str, Any], dict[str, str]], object]] = [
     lambda _, metadata: metadata.pop(WEIGHT_FORMAT_KEY),
     lambda _, metadata: metadata.update(build_model_metadata(ModelConfig(d_model=1 << 14, d_ff=1 << 15))),
 ]
+
+
+def test_error_does_not_keep_the_file_mapped(tmp_path: Path) -> None:
+    """On Windows, a caller that handles the error could otherwise neither delete nor replace the file."""
+    path = tmp_path / "model.safetensors"
+    path.write_bytes(write_tensors({"w": np.zeros(3, np.float32)}))
+    num_open = count_open_files()
+    with pytest.raises(InvalidData) as caught:
+        read_model_file(path)
+    assert count_open_files() == num_open, caught.value  # On POSIX, a map has its own descriptor.
+    path.unlink()
+    assert not list(tmp_path.iterdir())
 
 
 def test_damaged_files_are_rejected_before_any_shuffle_is_sampled(

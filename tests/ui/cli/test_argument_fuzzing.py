@@ -7,6 +7,7 @@ Training and `join`'s networking are stubbed out, and everything before them is 
 from __future__ import annotations
 
 import contextlib
+import gc
 import io
 import math
 import os
@@ -218,6 +219,10 @@ class Workdir:
     def reset(self) -> None:
         os.chdir(self.folder.parent)
         shutil.rmtree(self.folder, ignore_errors=True)
+        if self.folder.exists():
+            # Windows cannot delete a mapped file, and the frames of a command's error live until they are collected.
+            gc.collect()
+            shutil.rmtree(self.folder)
         shutil.copytree(self._fixture_files, self.folder)
         if not IS_WINDOWS:
             os.mkfifo(self.folder / "pipe")

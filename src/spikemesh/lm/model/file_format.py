@@ -51,17 +51,24 @@ def read_model_file(path: Path) -> ModelWeights:
             f"there is no model file at {file_path}.",
             hint="If this is a run's folder, save its model first with `spikemesh export FOLDER -o model.safetensors`.",
         )
-    with os_errors("reading", file_path), open_reader(file_path) as file:
-        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
     try:
-        arrays = view_weights(data)
-        metadata = read_metadata(data)
-        config = parse_model_metadata(metadata)
-        if WEIGHT_FORMAT_KEY not in metadata:
-            return ModelWeights.from_dense(config, arrays)
-        return _parse_compact(config, arrays, metadata[WEIGHT_FORMAT_KEY])
+        return _map_model(file_path)
     except InvalidData as error:
-        raise InvalidData(f"{file_path} does not contain a usable model: {error.problem}", hint=error.hint) from error
+        problem = error.problem
+        hint = error.hint
+    # This has no cause, because that error's frames would keep the file mapped, which locks it on Windows.
+    raise InvalidData(f"{file_path} does not contain a usable model: {problem}", hint=hint)
+
+
+def _map_model(path: Path) -> ModelWeights:
+    with os_errors("reading", path), open_reader(path) as file:
+        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
+    arrays = view_weights(data)
+    metadata = read_metadata(data)
+    config = parse_model_metadata(metadata)
+    if WEIGHT_FORMAT_KEY not in metadata:
+        return ModelWeights.from_dense(config, arrays)
+    return _parse_compact(config, arrays, metadata[WEIGHT_FORMAT_KEY])
 
 
 def _parse_compact(config: ModelConfig, arrays: Mapping[str, npt.NDArray[Any]], weight_format: str) -> ModelWeights:
