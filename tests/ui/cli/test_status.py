@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -184,7 +185,7 @@ def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:
     """Importing either one would take as long as the whole command, about 0.3 s."""
     code = "import sys; from spikemesh.ui.cli import main\ntry: main()\nfinally: print(*sys.modules, file=sys.stderr)"
     done = subprocess.run(
-        [sys.executable, "-c", code, "status", node.path], capture_output=True, text=True, timeout=HANG_S
+        [sys.executable, "-c", code, "status", node.path], capture_output=True, encoding="utf-8", timeout=HANG_S
     )
     assert done.returncode == 0 and "stopped" in done.stdout
     assert not {"torch", "numpy", "rich", "cryptography", "iroh"} & set(done.stderr.split())
@@ -198,4 +199,5 @@ def test_ascii_terminal_gets_no_sparkline(node: RunFolder) -> None:
         capture_output=True,
         timeout=HANG_S,
     )
-    assert done.returncode == 0 and b"2.164 bpb" in done.stdout and b"\\u" not in done.stdout
+    assert done.returncode == 0 and b"2.164 bpb" in done.stdout and done.stdout.isascii()
+    assert not re.search(rb"\\u[0-9a-f]{4}", done.stdout)

@@ -100,7 +100,8 @@ def use_utf8_streams() -> None:
     if sys.platform == "win32":
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
-                stream.reconfigure(encoding="utf-8", errors=stream.errors, newline="\n")
+                encoding = stream.encoding if os.environ.get("PYTHONIOENCODING") else "utf-8"
+                stream.reconfigure(encoding=encoding, errors=stream.errors, newline="\n")
 
 
 def protect_from_console() -> contextlib.AbstractContextManager[None]:
