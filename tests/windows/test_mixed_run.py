@@ -33,7 +33,7 @@ import spikemesh
 from spikemesh.lm.loading import read_model
 from spikemesh.notices import Code
 from spikemesh.run.folder import OPTIMIZER, RunFolder
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.monitor.event_log import LOG_NAME
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause
@@ -164,6 +164,15 @@ class MixedRun:
 
         self.processes.wait_until(pace_and_check, poll_s)
 
+    def train_until_export(self) -> None:
+        """Wait for the reader's first export, which follows the deletion of a delta that it has mapped."""
+
+        def has_exported() -> bool:
+            check_mapped_deltas_are_deleted(self.windows, self.linux)
+            return "export" in self.processes.read_output("reader")
+
+        self.train_until(has_exported)
+
     def converge_and_stop(self) -> None:
         pause = Pause(time.time())
         self.linux.write_pause(pause)
@@ -258,7 +267,7 @@ def test_windows_worker_survives_kills_and_readers(tmp_path: Path, stages: Seque
                 mixed.kill_and_restart(stage, num_missed=1)
             mixed.kill_and_restart(stages[-1], num_missed=LONG_ABSENCE)
             mixed.train_together()
-            mixed.train_until(lambda: "export" in processes.read_output("reader"))
+            mixed.train_until_export()
             check_secrets_are_private(folder)
             mixed.converge_and_stop()
         processes.kill("reader")
@@ -298,6 +307,14 @@ def test_windows_worker_survives_kills_and_readers(tmp_path: Path, stages: Seque
         f"{reads.count('export')} of export, {len(changes)} of the dashboard; "
         f"loss from {first.loss_nats:.2f} to {last.loss_nats:.2f} nats per byte"
     )
+
+
+def check_mapped_deltas_are_deleted(folder: RunFolder, sealer: RunFolder) -> None:
+    """After a plain `unlink`, a mapped file would keep its name, and the deltas would pile up without any error."""
+    updates = [record.body for record in read_records(sealer.path)]
+    kept = [update for update in updates if get_blob_path(folder.path / "blobs", update.delta_hash).exists()]
+    kept_bytes = sum(update.delta_bytes for update in kept)
+    assert kept_bytes <= 2 * get_statistics(folder).budget_bytes, "deleted deltas are still on disk"
 
 
 def check_secrets_are_private(folder: RunFolder) -> None:
