@@ -242,7 +242,8 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     workers = report["workers"]
     assert len(workers) == 5 and report["num_updates"] >= BUDGET_FACTOR * 20 and report["baselines"] is None
     assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
-    updates = [record.body for record in read_records(first.path)]
+    # A worker that is cut off for long, as on a busy machine, has its updates discarded, and gets no credit for them.
+    updates = [record.body for record in read_records(first.path).iter_visible() if record.share]
     assert {update.name for update in updates if update.pool is None} <= {worker["name"] for worker in workers}
     [guest] = [worker for worker in workers if worker["role"] == "guest"]
     assert guest["num_tokens"] == sum(update.num_tokens for update in updates if update.pool is not None) > 0
@@ -255,7 +256,7 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     assert compared.returncode == 0, compared.stderr
     after = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
     assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
-    merged_tokens = sum(record.body.num_tokens for record in read_records(first.path))
+    merged_tokens = sum(update.num_tokens for update in updates)
     assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
     assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
     for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
