@@ -17,7 +17,10 @@ from spikemesh.checkpoint import merge
 def private_bytes() -> int:
     """Return this process's anonymous resident memory, which excludes memory-mapped files."""
     memory = psutil.Process().memory_info()
-    return int(memory.private if sys.platform == "win32" else memory.rss - memory.shared)
+    if sys.platform == "win32":
+        # Wine leaves `memory.private` uninitialized. On Windows, the two are equal.
+        return int(memory.pagefile)
+    return int(memory.rss - memory.shared)
 
 
 class Meter(threading.Thread):

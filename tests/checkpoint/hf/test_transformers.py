@@ -9,7 +9,7 @@ import pytest
 import torch
 import transformers
 from peft import LoraConfig, get_peft_model
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load, save_file
 
 from spikemesh.checkpoint import merge, preview
 from spikemesh.errors import CheckpointError
@@ -77,7 +77,7 @@ def test_untied_head_is_loaded_without_the_prefix_of_its_backbone(folder: Path) 
 def test_legacy_names_are_refused(folder: Path) -> None:
     """The original BERT has `LayerNorm.gamma`. transformers would load only one of the two spellings."""
     old, new = (save_random(transformers.BertModel(transformers.BertConfig(**BERT)), folder / name) for name in "ab")
-    tensors = load_file(old / "model.safetensors")
+    tensors = load((old / "model.safetensors").read_bytes())  # Windows cannot replace a mapped file.
     legacy = {n.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta"): t for n, t in tensors.items()}
     save_file(legacy, old / "model.safetensors", {"format": "pt"})
     with pytest.raises(CheckpointError, match=r"LayerNorm\.gamma"):
