@@ -4,6 +4,7 @@
     books       Train both tuned models for an hour, and the spiking one also for 20 minutes (145 CPU minutes).
     wikitext    Train both tuned models on WikiText-2 for five minutes (15 CPU minutes).
     ablations   Measure what binary spikes cost, and what the copy head gains on prose and on code (12 CPU minutes).
+    stories     Choose the size, the weight decay and the text of `storybook` in short runs (35 CPU minutes).
     speed       Time the spiking models of `books` against the earlier byte model. This needs the git history.
     llama       Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
     tokens      Measure the bytes per token on the books, for each preset's size of the vocabulary.
@@ -18,6 +19,7 @@ in --models. An interrupted run starts again from the beginning.
 from __future__ import annotations
 
 import argparse
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, get_args
 
@@ -25,7 +27,7 @@ from benchmarks import ROOT
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
 from benchmarks.model.quality_parts import byte_model
-from benchmarks.model.quality_parts.corpora import Books, Code, Split, WikiText
+from benchmarks.model.quality_parts.corpora import Books, Code, Split, Stories, WikiText
 from benchmarks.model.quality_parts.lab import BPB, Lab, Run, prepare_process
 from benchmarks.model.quality_parts.recipes import SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.quality_parts.speed import report_against_bytes, report_against_llama_cpp
@@ -39,6 +41,7 @@ from spikemesh.utils.system.process import usable_cores
 HOUR_S = 3600
 SHORT_S = 1200
 WIKITEXT_S = 300
+STORIES_S = 420
 
 TARGET_LOSS = 1.50
 TARGET_RATIO = 1.01
@@ -121,6 +124,20 @@ def run_ablations(report: Report, lab: Lab, books: Books) -> None:
     report.at_least("copy_head.gain", max(gains.values()), BPB, target=TARGET_COPY_GAIN, note="the larger of the two")
 
 
+def run_stories(report: Report, lab: Lab, books: Books) -> None:
+    """Use a small model and a quarter of the stories, so that a short run repeats its text as the real one does."""
+    stories = Stories(report.arguments.stories, percent=25)
+    recipe = replace(SPIKING, cpu_s=STORIES_S).change(num_layers=3, weight_decay=0.2)
+    runs = {
+        "start": Run(recipe, stories, "valid"),
+        "less_decay": Run(recipe.change(weight_decay=0.05), stories, "valid"),
+        "more_decay": Run(recipe.change(weight_decay=0.5), stories, "valid"),
+        "with_books": Run(recipe, replace(stories, books=books), "valid"),
+        "wider": Run(recipe.change_width(192), stories, "valid"),
+    }
+    report_losses(report, lab, runs, {})
+
+
 def run_speed(report: Report, lab: Lab, books: Books) -> None:
     runs = plan_book_runs(lab, books)
     lab.measure_all([runs.spiking, runs.spiking_20min])
@@ -156,6 +173,7 @@ PARTS = {
     "books": run_books,
     "wikitext": run_wikitext,
     "ablations": run_ablations,
+    "stories": run_stories,
     "speed": run_speed,
     "llama": run_llama,
     "tokens": run_tokens,
@@ -167,6 +185,7 @@ def main() -> int:
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="default: %(default)s")
     parser.add_argument("--wikitext", type=Path, default=Path("build/data/wikitext-2"), help="default: %(default)s")
+    parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
     parser.add_argument("--models", type=Path, default=ROOT / "build" / "quality", help="default: build/quality")
     parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at a time; default: one per core")
     parser.add_argument("--turns", type=int, default=100, help="repeats of each timing; default: 100")
@@ -174,7 +193,8 @@ def main() -> int:
     report = Report(__file__, parser=parser)
     arguments = report.arguments
     books = Books(arguments.books)
-    corpora = [books, WikiText(arguments.wikitext)] if arguments.part == "wikitext" else [books]
+    others = {"wikitext": [WikiText(arguments.wikitext)], "stories": [Stories(arguments.stories)]}
+    corpora = [books, *others.get(arguments.part, [])]
     try:
         for corpus in corpora:
             for split in get_args(Split):
