@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import shlex
 import shutil
 import subprocess
@@ -23,28 +22,46 @@ from tests.support import windows
 PORT = 8471
 """uv's caches know packages by their URL, so a fixed port keeps them useful."""
 INSTALLER_URL = f"http://127.0.0.1:{PORT}/install"
+PIN_FILES = ("constraints.txt", "pyproject.toml")
 
 
 @contextmanager
 def serve_installer(folder: Path) -> Iterator[Host]:
     """Follow the guide's step "Build the installer". `folder` keeps what a later rehearsal can use again."""
-    variables = os.environ | {"SKBUILD_BUILD_DIR": str(folder / "objects")}
-    for line in ("make wheel wheel-windows", f"make installer URL={INSTALLER_URL}"):
-        require_in_guide(line)
-        subprocess.run(shlex.split(line), cwd=ROOT, env=variables, stdout=sys.stderr, check=True)
-    wine_stamp = windows.DRIVE_C.with_name("configured").relative_to(ROOT)
-    subprocess.run(["make", wine_stamp], cwd=ROOT, stdout=sys.stderr, check=True)
-
     with serve(folder / "web", PORT) as host:
-        shutil.copytree(ROOT / "build/installer", host.folder / "install", dirs_exist_ok=True)
+        _build_installer(host)
         _mirror_downloads(host)
         yield host
 
 
+def _hash_files(*paths: str) -> str:
+    """Return a hash of the files at these paths of the repository."""
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *paths]
+    digest = hashlib.sha256()
+    for name in sorted(subprocess.check_output(command, cwd=ROOT, text=True).splitlines()):
+        digest.update(name.encode() + (ROOT / name).read_bytes())
+    return digest.hexdigest()
+
+
+def _build_installer(host: Host) -> None:
+    """Put the installer on the host, unless it has that of the current source."""
+    copy = host.folder / "install"
+    stamp = copy / _hash_files("src", "runtime", "installer", "CMakeLists.txt", *PIN_FILES)
+    if stamp.exists():
+        return
+    for line in ("make wheel wheel-windows", f"make installer URL={INSTALLER_URL}"):
+        require_in_guide(line)
+        subprocess.run(shlex.split(line), cwd=ROOT, stdout=sys.stderr, check=True)
+    wine_stamp = windows.DRIVE_C.with_name("configured").relative_to(ROOT)
+    subprocess.run(["make", wine_stamp], cwd=ROOT, stdout=sys.stderr, check=True)
+    shutil.rmtree(copy, ignore_errors=True)
+    shutil.copytree(ROOT / "build/installer", copy)
+    stamp.touch()
+
+
 def _mirror_downloads(host: Host) -> None:
     """Copy Python and the dependencies for both systems to the host, unless it has those of the current pins."""
-    pins = (ROOT / "constraints.txt").read_bytes() + (ROOT / "pyproject.toml").read_bytes()
-    stamp = host.folder / hashlib.sha256(pins).hexdigest()
+    stamp = host.folder / _hash_files(*PIN_FILES)
     if stamp.exists():
         return
     wheels = {system.name: wheel for system, wheel in choose_wheels(ROOT / "dist").items()}

@@ -91,7 +91,8 @@ class Rehearsal:
         budget = round(FIRST_BUDGET_SHARE * self._plan.num_tokens)
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
         run = f"--public --preset {self._plan.preset} --tokens {budget} {data}"
-        world.server.run(f"spikemesh plan {run} --workers {len(world.guests)} --sealers {len(world.sealers)}")
+        swarm = f"--workers {len(world.guests)} --sealers {len(world.sealers)} --tokens-per-s 1000"
+        world.server.run(f"spikemesh plan {run} {swarm}")
         world.server.run(
             f"spikemesh init runs/open {run} --name {self._plan.preset} --eval-data {self._private_text} "
             f"--relay {world.relay.url}"

@@ -1,4 +1,4 @@
-"""Tests of the speed patch for iroh's Python binding."""
+"""Tests of the patches for iroh's Python binding."""
 
 from __future__ import annotations
 
@@ -128,3 +128,10 @@ def test_iroh_errors_capture_no_backtrace():
     env.pop("RUST_LIB_BACKTRACE", None)
     output = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True).stdout
     assert "IrohError" in output and "backtrace" not in output
+
+
+def test_unknown_async_call_is_left_alone():
+    module = types.SimpleNamespace(_uniffi_rust_call_async=len, _uniffi_rust_call_with_error=len)
+    with pytest.warns(RuntimeWarning, match="Install iroh"):
+        assert not binding.free_canceled_results(module)
+    assert module._uniffi_rust_call_async is len

@@ -12,11 +12,13 @@ from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
+from iroh import iroh_ffi
 
 from spikemesh.errors import PeerUnreachable, TransportError
 from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import Limits
+from spikemesh.swarm.transport.dialing import ALPN
 from spikemesh.swarm.transport.p2p import P2PTransport
 from tests.hang import HANG_S
 from tests.machine import needs_posix
@@ -346,3 +348,29 @@ except KeyboardInterrupt:
     finally:
         process.kill()
         process.wait()
+
+
+def test_dial_that_is_canceled_as_it_succeeds_leaves_no_connection(p2p_world, run, eventually, monkeypatch):
+    """The peer would send its requests on that connection, and nobody would ever read them."""
+
+    async def scenario(world):
+        dialer = await world.start_node()
+        peer = await world.start_node(limits=Limits(idle_timeout_s=10 * HANG_S))
+        address = iroh_ffi.EndpointAddr(iroh_ffi.EndpointId.from_bytes(peer.address.id), None, peer.address.addresses)
+        attempt = asyncio.ensure_future(dialer._dialer.endpoint.connect(address, ALPN))
+        has_connected = asyncio.Event()
+        wake = iroh_ffi._uniffi_set_future_result
+
+        def wake_all_but_finished_attempt(future, code):
+            if future is attempt._fut_waiter and code == iroh_ffi._UNIFFI_RUST_FUTURE_POLL_READY:
+                has_connected.set()
+            else:
+                wake(future, code)
+
+        monkeypatch.setattr(iroh_ffi, "_uniffi_set_future_result", wake_all_but_finished_attempt)
+        await has_connected.wait()
+        await eventually(lambda: peer.statistics().num_connections == 1)
+        attempt.cancel()
+        await eventually(lambda: peer.statistics().num_connections == 0)
+
+    run(p2p_world, scenario)

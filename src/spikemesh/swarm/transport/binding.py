@@ -1,16 +1,22 @@
-"""Speed up the generated Python binding of iroh (the QUIC library), and list the exceptions that iroh raises.
+"""Patch two faults of the generated Python binding of iroh (the QUIC library), and list the exceptions that it raises.
 
 The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces that
 method with a single `memmove`. It first checks that the binding has the expected structure, and that the old and new
 methods write the same bytes.
+
+The binding also leaks the result of a call that is canceled just after Rust has finished it. `free_canceled_results`
+fixes that.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
+import inspect
 import os
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
@@ -29,6 +35,7 @@ WriteMethod = Callable[[Any, Any], None]
 _WRITE_NAMES = {"_reserve", "len", "enumerate", "rbuf", "data"}
 _WRITE_VARIABLES = ("self", "value", "i", "byte")
 _PROBE = bytes(range(256)) * 5
+_CALL_PARAMETERS = ["rust_future", "ffi_poll", "ffi_complete", "ffi_free", "lift_func", "error_ffi_converter"]
 
 
 def write_with_memmove(self: Any, value: Any) -> None:
@@ -85,3 +92,30 @@ def speed_up_writes(module: Any = iroh_ffi) -> bool:
         stacklevel=2,
     )
     return False
+
+
+def free_canceled_results(module: Any = iroh_ffi) -> bool:
+    """Have canceled calls free their results, and return True. If the binding is not recognized, warn and return False.
+
+    A leaked connection stays open and acknowledges packets, but nobody reads its requests. The peer cannot tell it from
+    a busy one, and so keeps using it. Every dial risks that, because it makes several attempts and cancels the losers.
+    """
+    call = getattr(module, "_uniffi_rust_call_async", None)
+    get_result = getattr(module, "_uniffi_rust_call_with_error", None)
+    if call is None or get_result is None or list(inspect.signature(call).parameters) != _CALL_PARAMETERS:
+        text = "requests may time out because this iroh binding is not recognized. Install iroh 1.2."
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        return False
+
+    async def call_without_leak(future: Any, poll: Any, complete: Any, free: Any, lift: Any, converter: Any) -> Any:
+        try:
+            return await call(future, poll, complete, lambda _: None, lift, converter)
+        except asyncio.CancelledError:
+            with suppress(Exception):  # The call has failed, or has no result yet.
+                lift(get_result(converter, complete, future))  # Dropping the Python object frees the Rust one.
+            raise
+        finally:
+            free(future)
+
+    module._uniffi_rust_call_async = call_without_leak
+    return True
