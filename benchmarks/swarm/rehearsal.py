@@ -41,6 +41,8 @@ from tests.network.lab import find_missing_requirement
 
 CACHE = ROOT / "build" / "rehearsal"
 SHORT_TOKENS = 2_000_000
+SHORT_INNER_STEPS = 44
+"""Twice as many as in `nano`, whose rounds would be shorter than the time between two pools."""
 BATCH_FACTORS = (1, 4)
 """The baseline gets the better of these multiples of a worker's batch."""
 TARGET_RATIO = 1.06
@@ -48,9 +50,15 @@ TARGET_RATIO = 1.06
 
 def make_plan(version: str, stories: Path) -> Plan:
     if version == "short":
-        return Plan(preset="nano", num_tokens=SHORT_TOKENS, stories=stories, has_faults=True)
-    num_tokens = load_preset("storybook").train.budget_tokens
-    return Plan(preset="storybook", num_tokens=num_tokens, stories=stories, has_faults=version == "full")
+        return Plan(preset="nano", inner_steps=SHORT_INNER_STEPS, num_tokens=SHORT_TOKENS, stories=stories)
+    config = load_preset("storybook").train
+    return Plan(
+        preset="storybook",
+        inner_steps=config.inner_steps,
+        num_tokens=config.budget_tokens,
+        stories=stories,
+        has_faults=version == "full",
+    )
 
 
 def play(report: Report, plan: Plan, output: Path) -> None:

@@ -221,6 +221,12 @@ def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     assert run(*command, "--sealers", "3")[0] == run("plan", "--public")[0] == 2
 
 
+def test_command_warns_of_rounds_that_are_shorter_than_a_pool(run: Run) -> None:  # noqa: F811
+    command = "plan", "--preset", "10b", "--workers", "200", "--public", "--sealers", "3"
+    assert "outdated weights" not in run(*command)[1]
+    assert "outdated weights" in run(*command, "--tokens-per-s", "8000")[1]
+
+
 def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
     (tmp_path / "a.txt").write_text("a" * 1000)
     (tmp_path / "b.txt.gz").write_bytes(bytes(1000))  # It is never opened.

@@ -110,7 +110,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout or log,
                 stderr=log,
-                start_new_session=True,
+                process_group=0,  # In a session of its own, a guest's low priority would not yield to the sealers.
             )
 
     def _wait_for_success(self, process: subprocess.Popen[bytes], timeout_s: float) -> str:

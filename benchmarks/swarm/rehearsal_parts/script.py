@@ -20,6 +20,7 @@ from benchmarks.swarm.rehearsal_parts.world import World, is_done
 from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
+from spikemesh.swarm.pooling.reputations import MIN_REPUTATION
 
 FIRST_BUDGET_SHARE = 0.6
 RAISE_AT = 0.45
@@ -32,9 +33,10 @@ class Plan:
     """What the organizer trains. `stories` has the three splits of the dataset, and `num_tokens` is the last budget."""
 
     preset: str
+    inner_steps: int
     num_tokens: int
     stories: Path
-    has_faults: bool
+    has_faults: bool = True
 
 
 class Rehearsal:
@@ -90,7 +92,8 @@ class Rehearsal:
         world = self._world
         budget = round(FIRST_BUDGET_SHARE * self._plan.num_tokens)
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
-        run = f"--public --preset {self._plan.preset} --tokens {budget} {data}"
+        model = f"--preset {self._plan.preset} --set train.inner_steps={self._plan.inner_steps}"
+        run = f"--public {model} --tokens {budget} {data}"
         swarm = f"--workers {len(world.guests)} --sealers {len(world.sealers)} --tokens-per-s 1000"
         world.server.run(f"spikemesh plan {run} {swarm}")
         world.server.run(
@@ -142,7 +145,7 @@ class Rehearsal:
 
         def is_screened_out() -> bool:
             screened = [guest for sealer in world.sealers for guest in sealer.read_statistics().pooling.screened]
-            return any(guest.id == key and guest.reputation < 0 for guest in screened)
+            return any(guest.id == key and guest.reputation < MIN_REPUTATION for guest in screened)
 
         world.wait("a sealer screens the attacker out", is_screened_out)
         world.server.run("spikemesh admin members runs/open")
@@ -171,7 +174,7 @@ class Rehearsal:
         """Split the sealers until the guests on each side have trained for some rounds."""
         world = self._world
         self._wait_for_share(0.4)
-        sides = {world.server: world.windows, world.alice: world.steady}
+        sides = {world.server: world.commuter, world.alice: world.steady}
         world.split(world.alice, world.steady, world.slow)
         world.log("the network is split")
         goals = {guest: _count_credited(guest) + PARTITION_ROUNDS for guest in sides.values()}

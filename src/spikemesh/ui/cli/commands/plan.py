@@ -263,6 +263,11 @@ def _iter_public_advice(plan: RunPlan) -> Iterator[str]:
     assert plan.sealers is not None and plan.timing is not None
     if plan.timing.bottleneck != "training":
         yield f"Guests cannot keep up with the pools, because of their {plan.timing.bottleneck}, and will fall behind."
+    if plan.timing.round_s < plan.sealers.interval_s:
+        yield (
+            "A round is shorter than the time between two pools, so guests train on outdated weights, which raises "
+            "the loss. To avoid that, raise train.inner_steps."
+        )
     if plan.sealers.keeps_up:
         return
     problem = "The sealers cannot keep up with the guests, so some updates will be late or lost."
