@@ -29,7 +29,17 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_records, read_stored_delta
-from spikemesh.swarm.codec import Rejection, decode_genesis, decode_message, decode_ticket, encode_message
+from spikemesh.swarm.codec import (
+    Rejection,
+    decode_decision,
+    decode_genesis,
+    decode_manifest,
+    decode_message,
+    decode_record,
+    decode_ticket,
+    encode_message,
+)
+from spikemesh.swarm.codec.curve import is_point_signed
 from spikemesh.swarm.sync.bucket.guests import decode_receipts
 from tests.compatibility import common
 from tests.compatibility.interface import list_interface
@@ -126,6 +136,21 @@ def test_tickets_name_the_run_its_node_and_the_invite(expected: Expected) -> Non
         assert ticket.run_id.hex() == expected["runs"][name]["id"]
         assert ticket.peers[0].id == Path(name, "identity.pub").read_bytes()
         assert ticket.invite == secret
+
+
+@pytest.mark.parametrize("name", ["run", "public"])
+def test_signatures_in_the_bucket_are_valid(expected: Expected, name: str) -> None:
+    shutil.unpack_archive(f"{name}.zip", "bucket")
+    (bucket,) = Path("bucket").iterdir()
+    run_id = bytes.fromhex(bucket.name)
+    genesis = decode_genesis((bucket / "genesis").read_bytes())
+    for path in bucket.glob("updates/*"):
+        decode_record(path.read_bytes(), run_id=run_id)
+    for path in bucket.glob("decisions/*"):
+        decode_decision(path.read_bytes(), genesis, run_id=run_id)
+    for path in bucket.glob("manifests/*"):
+        manifest = decode_manifest(path.read_bytes(), genesis, run_id=run_id)
+        assert all(is_point_signed(point, run_id) for point in manifest.body.curve)
 
 
 def test_restore_points_have_the_same_weights(expected: Expected) -> None:
