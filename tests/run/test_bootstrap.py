@@ -136,13 +136,16 @@ def test_node_that_refuses_the_run_has_not_introduced_itself(tmp_path: Path) -> 
     assert [type(decode_message(call.args[1])) for call in transport.request.call_args_list] == [GetGenesis]
 
 
-def test_failures_of_several_sources_make_one_message_with_each_remedy_once() -> None:
+@pytest.mark.parametrize("has_invite", [True, False])
+def test_failures_of_several_sources_make_one_message_with_each_remedy_once(has_invite: bool) -> None:
     async def fail(*_: object) -> None:
         raise PeerUnreachable("it has no address.")
 
     peers = tuple(PeerAddress(id=make_identity(number).id, addresses=("127.0.0.1:1",)) for number in (1, 2))
-    fetch = load_or_fetch_genesis(RunFolder(Path("/nonexistent")), mock.Mock(), [], Contact(bytes(32), peers))
+    contact = Contact(bytes(32), peers, INVITE if has_invite else None)
+    fetch = load_or_fetch_genesis(RunFolder(Path("/nonexistent")), mock.Mock(), [], contact)
     with mock.patch("spikemesh.run.bootstrap.fetch_genesis", fail), pytest.raises(PeerUnreachable) as raised:
         asyncio.run(fetch)
     message = str(raised.value)
-    assert ".." not in message and message.count("fresh ticket") == message.count("--bucket") == 1
+    assert ".." not in message and message.count("fresh ticket") == message.count("--bucket") == has_invite
+    assert message.count("Try again later") == (not has_invite)

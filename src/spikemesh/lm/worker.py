@@ -210,6 +210,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         loop=partial(run_loop, trainer, thread, niceness=config.nice, save_position=opened.save_position, idle=idle),
         folder=session.folder.path,
         dataset=statistics,
+        has_own_data=bool(config.data),
         get_reader_status=lambda: opened.get_status(trainer.data_wait_s),
         close=opened.close,
         get_pause_reason=pauses.get_reason,

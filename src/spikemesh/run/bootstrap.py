@@ -63,6 +63,13 @@ class Contact(NamedTuple):
         """The peers that have an address. A ticket that leads only to a bucket has none."""
         return [peer for peer in self.peers if peer.addresses or peer.relay_url]
 
+    @property
+    def unreachable_hint(self) -> str:
+        """What to do if no peer responds. Without an invite, the user may know nobody in the run."""
+        if self.invite is None:
+            return "Try again later. If the ticket is from the run's page, reload that page and copy it again."
+        return "Ask for a fresh ticket from a running node, or pass the run's shared folder if it has one (--bucket)."
+
 
 T = TypeVar("T")
 
@@ -106,8 +113,7 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
     except PeerUnreachable as error:
         raise PeerUnreachable(
             join_sentences(error.problem, "That node may have stopped or changed its address."),
-            hint="Ask for a fresh ticket from a running node, or pass the path of the run's shared folder if it has "
-            "one (--bucket).",
+            hint=contact.unreachable_hint,
         ) from error
 
 

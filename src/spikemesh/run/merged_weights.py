@@ -188,7 +188,7 @@ def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> Merg
     theta = _materialize(folder, genesis, total)
     buffers = _fold_buffers(folder, genesis, records) if genesis.buffers else NO_BUFFERS
     digest = compute_model_digest(total.digest, buffers)
-    return MergedWeights(genesis, theta, digest, records, records.num_visible, buffers)
+    return MergedWeights(genesis, theta, digest, records, records.num_trained_updates, buffers)
 
 
 def _fold_buffers(folder: Path, genesis: Genesis, records: RecordSet) -> Buffers:

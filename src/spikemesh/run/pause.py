@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 FILE_NAME = "pause.json"
 YEAR_3000_S = 32_503_680_000
 
+PUBLIC_BAN_HINT = "If you think that this is a mistake, ask the run's organizer."
+
 BATTERY_PERIOD_S = 5.0
 """How often to ask for the battery's state, which can take longer than a small model's step."""
 
@@ -127,7 +129,7 @@ class PausePolicy:
         return self._was_on_battery
 
 
-def find_role_pause(role: str, folder: Path) -> Notice | None:
+def find_role_pause(role: str, folder: Path, *, is_public: bool) -> Notice | None:
     """Return why the node in `folder` cannot train with this role, or None if it can."""
     hint = "Ask the run's admin for a new ticket with an invite."
     match role:
@@ -141,7 +143,7 @@ def find_role_pause(role: str, folder: Path) -> Notice | None:
         case "banned":
             cause = "because the admin has banned this node"
             command = f"spikemesh config {quote_path(folder)} --new-identity"
-            hint = f"Get a new ticket, and replace the node's key with `{command}`."
+            hint = PUBLIC_BAN_HINT if is_public else f"Get a new ticket, and replace the node's key with `{command}`."
         case _:
             return None
     return Notice.warning(Code.PAUSED_NOT_MEMBER, f"training is paused {cause}", hint=hint, role=role)

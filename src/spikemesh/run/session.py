@@ -153,7 +153,7 @@ class NodeSession:
     def report_stop(self) -> None:
         """Emit the event by which the dashboard tells a clean stop from a crash."""
         replica = self.node.ledger.replica
-        num_updates = replica.records.num_visible
+        num_updates = replica.records.num_trained_updates
         digest = replica.digest.hex()
         text = f"stopped with {num_updates} updates, digest {digest}"
         self.node.events.emit(Notice.info(Code.NODE_STOPPED, text, num_updates=num_updates, digest=digest))

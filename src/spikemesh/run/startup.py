@@ -388,6 +388,6 @@ async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_pa
     if contact is not None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",
-            hint="Ask for a fresh ticket from a running node, or pass a bucket (--bucket).",
+            hint=contact.unreachable_hint,
         )
     return num_reached

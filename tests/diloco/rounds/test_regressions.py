@@ -131,6 +131,22 @@ def test_cause_names_the_guests_in_pools(tmp_path: Path) -> None:
     run_in_cluster(None, scenario, genesis=PUBLIC_GENESIS)
 
 
+@pytest.mark.parametrize(("is_guest", "has_own_data"), [(True, False), (True, True), (False, False)])
+def test_guest_is_warned_only_if_it_brings_its_own_data(tmp_path: Path, is_guest: bool, has_own_data: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await (cluster.start(BOB, invite=None) if is_guest else cluster.start(BOB))
+        worker = Worker(node=node, loop=lambda _: asyncio.sleep(0), folder=tmp_path, has_own_data=has_own_data)
+        watched = Watched(node, tmp_path, BITS_PER_BYTE)
+        worker.detector = watched.detector
+        watched.measure(2.0)
+        record, delta = make_pool_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
+        node.ledger.insert([record], {record.body.delta_hash: delta})
+        assert watched.measure(3.0)
+        assert bool(worker.statistics().notices) == (has_own_data or not is_guest)
+
+    run_in_cluster(None, scenario, genesis=PUBLIC_GENESIS)
+
+
 def test_warning_ends_as_soon_as_the_admin_removes_an_update(tmp_path: Path) -> None:
     async def scenario(watched: Watched) -> None:
         watched.add(ME)

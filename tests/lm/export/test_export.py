@@ -22,7 +22,7 @@ import spikemesh
 from spikemesh.errors import CheckpointError, ModelMismatch, StoreFull
 from spikemesh.lm.data.listing import DataFile, Hub, Listing
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset
-from spikemesh.lm.export.card import render_card
+from spikemesh.lm.export.card import Measurement, render_card
 from spikemesh.lm.export.export import FILE_NAMES
 from spikemesh.lm.loading import read_model_and_run
 from spikemesh.run.folder import RunFolder
@@ -124,6 +124,16 @@ def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
     assert all(member.key[:16] in body for member in handle.members().members if member.num_updates)
     assert not any(str(tmp_path).encode() in contents for contents in read_files(out).values())
     assert "brought its own text" in body and str(text) not in body and "## Limits" in body
+
+
+def test_card_keeps_a_harmless_name_and_has_no_empty_table(text: Path, tmp_path: Path) -> None:
+    name = 'R&D "Tiny" <b> [a](b)'
+    weights, merged = read_model_and_run(create_tiny_run(tmp_path / "run", text, name=name).path)
+    card = render_card(weights, merged, Measurement("`|\u202e", spikemesh.evaluate(tmp_path / "run", text)))
+    _, front_matter, body = card.split("---\n", 2)
+    assert yaml.safe_load(front_matter)["model-index"][0]["name"] == name and f"# `{name}`" in body
+    assert not {"a", "b"} & set(re.findall(r"<(\w+)", MarkdownIt("commonmark").render(card)))
+    assert "`\ufffd\ufffd\ufffd`" in body and "|" not in body.split("## Credits")[1]
 
 
 def test_card_links_a_hub_dataset_and_omits_banned_workers(text: Path, tmp_path: Path) -> None:

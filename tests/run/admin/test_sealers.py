@@ -87,7 +87,8 @@ def test_a_prefix_names_a_member_peer_but_no_other_peer(admin: spikemesh.Run) ->
         folder.write_peers((PeerAddress(id=member), PeerAddress(id=follower)), proofs)
         with pytest.raises(ModerationError, match="no keys start with"):
             admin.add_sealer(follower.hex()[:10])
-        assert admin.add_sealer(member.hex()[:4], dry_run=True).added_sealers == (member.hex(),)
+        preview = admin.add_sealer(member.hex()[:4], dry_run=True)
+        assert (preview.added_sealers, preview.unknown_sealers) == ((member.hex(),), (BOB_KEY,))
     assert member.hex() not in admin.members().sealers
 
 
@@ -99,6 +100,13 @@ def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: 
     code, out, _ = run("admin", "sealer", admin.path, peer_id(LAPTOP).hex(), "--yes")
     assert code == 0 and BOB_KEY[:10] in out
     assert BOB_KEY[:10] in run("admin", "members", admin.path)[1]
+
+
+def test_preview_warns_of_removing_the_own_node(admin: spikemesh.Run, run: Run) -> None:
+    for key in admin.members().sealers:
+        for command, *options in (["ban"], ["sealer", "--remove"]):
+            code, out, err = run("admin", command, admin.path, key, *options, "--dry-run")
+            assert code == 0 and ("YOUR OWN NODE" in out) == (key != BOB_KEY), err
 
 
 def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikemesh.Run) -> None:

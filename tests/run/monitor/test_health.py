@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.health import diagnose, find_notices
 from spikemesh.run.monitor.statistics import BucketStatistics
+from spikemesh.run.pause import find_role_pause
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 
 FOLDER = Path("canary")
@@ -61,6 +62,13 @@ def test_only_the_admin_is_warned_of_what_harms_no_member_yet(is_admin: bool, co
     sealing = replace(make_troubled_sealing("ada"), is_admin=is_admin)
     stats = replace(make_statistics(), sealing=sealing, stored_bytes=10**10)
     assert [notice.code for notice in find_notices(stats, is_running=False) if notice.level != "info"] == codes
+
+
+@pytest.mark.parametrize("is_public", [False, True])
+def test_banned_node_of_a_public_run_is_not_told_how_to_return(is_public: bool) -> None:
+    stats = replace(make_statistics(), role="banned", is_public=is_public)
+    for notice in (find_notices(stats)[0], find_role_pause("banned", FOLDER, is_public=is_public)):
+        assert ("organizer" in notice.hint) == is_public != ("ticket" in notice.hint)
 
 
 def test_stopped_node_keeps_only_the_problems_of_its_files_and_its_training() -> None:

@@ -305,11 +305,12 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         assert (notice.code, notice.fields["reason"]) == (Code.UPDATES_NOT_USED, "low reputation")
         (screened,) = collect_statistics(sealer).pooling.screened
         assert (screened.name, screened.num_rejected, screened.reason) == (guest.node.name, 4, "low reputation")
-        assert screened.reputation < 0
+        assert screened.reputation < 0 and screened.is_current
 
         guest.signal = 0.4
         await guest.train(ROUND_S, 12)
         assert guest.num_used and not find_codes(guest.node)
+        assert not collect_statistics(sealer).pooling.screened[0].is_current
 
     run_public("gossip", scenario)
 

@@ -22,6 +22,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, get_admin_key_path
 from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
@@ -173,6 +174,12 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
     assert run("admin", "budget", folder, "1.5M")[0] == 0 and read_budget() == 1_500_000
     assert "1.5M" in run("admin", "budget", folder)[1] and "1.5M" in run("status", folder)[1]
 
+    add_update(RunFolder(folder), 1, make_noise(RunFolder(folder), 1e-4, 1), num_tokens=500)
+    code, out, err = run("admin", "budget", folder, "500")
+    assert code != 0 and "no worker trains any further" in out and "--yes" in err and read_budget() == 1_500_000
+    assert run("admin", "budget", folder, "501")[0] == 0 and read_budget() == 501
+    assert run("admin", "budget", folder, "500", "--yes")[0] == 0 and read_budget() == 500
+
 
 def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
     tmp_path: Path, text: Path, run: Run
@@ -195,11 +202,21 @@ def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
     standings = Counter(member.standing for member in admin.members().members)
     assert standings == {None: 2, "established": 100, "no longer established": 50, "new": 50}
     assert len(read("members")) < 40 and len(read("members", "--all")) > 200
-    assert [len(entry.guests) for entry in admin.log()] == [150, 100] and len(read("log")) == 3
+    assert [len(entry.guests) for entry in admin.log()] == [150, 100] and len(read("log")) == 5
+    sealer = peer_id(1).hex()[:10]
+    assert not any(sealer in line for line in read("log")), "it would be taken for the key of a guest"
+    assert not any(sealer in line and "no update yet" in line for line in read("members"))
+    assert admin.add_sealer(peer_id(2).hex(), dry_run=True).unknown_sealers == (peer_id(2).hex(),)
+
+    assert "the model has 250 updates" in read("sync")[0] and "250 by 200 workers" in run("status", admin.path)[1]
+    assert "stopped with 250 updates" in (admin.path / "events.jsonl").read_text()
+    assert "the model has 250 updates" in run("export", admin.path, "-o", tmp_path / "model.safetensors")[1]
+    assert "250 updates" in describe_progress(folder.read_statistics()).fields["parts"]
 
     culprit = keys[0].hex()[:10]
     preview = read("ban", culprit, "--retract", "--dry-run")
     assert len(preview) < 40 and any(min(keys[1:150]).hex()[:10] in line for line in preview)
+    assert "this removes 150 updates (150 tokens of training) and keeps 100" in preview
     outcome = admin.ban(culprit, retract=True)
     assert {guest.key for guest in outcome.removed_guests} == {key.hex() for key in keys[:150]}
     assert sum(member.num_tokens for member in admin.members().members) == outcome.num_tokens == 100

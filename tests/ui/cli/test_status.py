@@ -131,6 +131,24 @@ def test_output_wraps_without_truncation(
     assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output
 
 
+def test_only_guests_that_are_still_refused_are_listed(node: RunFolder, run: Run) -> None:
+    guests = tuple(
+        ScreenedGuest(id=AUTHOR, name=name, reputation=1, num_rejected=5, reason="empty", is_current=name == "mallory")
+        for name in ("reformed", "mallory")
+    )
+    node.write_statistics(msgspec.structs.replace(make_statistics(), pooling=PoolingStatistics(screened=guests)))
+    output = run("status", node.path)[1]
+    assert "mallory" in output and "reformed" not in output
+
+
+@pytest.mark.parametrize("budget", [None, 10**9])
+def test_first_validation_point_is_announced_if_there_will_be_one(
+    node: RunFolder, run: Run, budget: int | None
+) -> None:
+    node.write_statistics(msgspec.structs.replace(make_statistics(), budget_tokens=budget, validation_curve=()))
+    assert ("a sealer scores" in run("status", node.path)[1]) == (budget is not None)
+
+
 def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None:
     """The ticket file that a killed node leaves behind must not make it appear to be running."""
     node.ticket_path.write_text("left behind")

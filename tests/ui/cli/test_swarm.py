@@ -152,7 +152,7 @@ def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> Non
     ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
     result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
     assert result.returncode == 4
-    assert "fresh ticket" in get_error_line(result.stderr)
+    assert "Try again later" in get_error_line(result.stderr)
     assert not (tmp_path / "node").exists()
 
 

@@ -245,4 +245,5 @@ def test_page_renders_and_requests_nothing(page: Page, folder: RunFolder, tmp_pa
     path.write_text(render_page(finished, "public"), "utf-8")
     page.reload()
     expect(page.locator("#summary")).to_contain_text("has finished")
+    assert page.get_by_text("Join with two commands").is_hidden() and "have trained" in page.inner_text("header")
     assert read_state(path)["sample"] == "" and page.locator("#sample").is_hidden()

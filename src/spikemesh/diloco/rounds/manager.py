@@ -165,7 +165,7 @@ class RoundManager:
         return self._get_run_pause_reason() or self._get_user_pause_reason()
 
     def _get_run_pause_reason(self) -> Notice | None:
-        reason = find_role_pause(self._node.role, self._node_folder)
+        reason = find_role_pause(self._node.role, self._node_folder, is_public=self._ledger.genesis.is_public)
         if reason is None and self._ledger.is_full:
             return Notice.warning(
                 Code.PAUSED_BUDGET_FULL,

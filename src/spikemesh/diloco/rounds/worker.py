@@ -86,6 +86,7 @@ class Worker:
         loop: Runs the training loop with this worker. It returns once `rounds` is finished or stopping.
         folder: The node's folder, where the optimizer state is saved.
         dataset: The dataset statistics from the node's previous sessions.
+        has_own_data: Whether the loop trains on the user's data, instead of the run's.
         get_reader_status: Returns the current state of the dataset's reader.
         close: Ends whatever the loop keeps running between calls of `run`, such as a download.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
@@ -102,6 +103,7 @@ class Worker:
         loop: Callable[[Worker], Awaitable[None]],
         folder: Path,
         dataset: DatasetStatistics | None = None,
+        has_own_data: bool = True,
         get_reader_status: Callable[[], ReaderStatus] = ReaderStatus,
         close: Callable[[], None] = lambda: None,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
@@ -122,6 +124,7 @@ class Worker:
         self._check_metrics = check_metrics
         self._restart_hint = restart_hint
         self._dataset = dataset
+        self._has_own_data = has_own_data
         self._get_reader_status = get_reader_status
         self._close = close
 
@@ -226,7 +229,8 @@ class Worker:
         yield from self._get_reader_status().notices
         yield from self._check_metrics(self._totals.metrics)
         rise = self.detector.describe_regression()
-        if rise is not None:
+        # A guest with the run's data can neither have caused a rise by its choices, nor do anything about it.
+        if rise is not None and (self._has_own_data or self._node.role != "guest"):
             yield rise
 
     @property

@@ -15,8 +15,8 @@ from spikemesh.run.merged_weights import MergedWeights
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.utils.units import format_count
 
-SAFE_PUNCTUATION = " !#$%'()*+,-./:;=?@_~"
-"""Characters that can neither end a code span or a table cell nor start an HTML tag or a link."""
+UNSAFE_PUNCTUATION = "`|"
+"""The characters that can end a code span or a table cell."""
 
 USAGE = """\
 ## Use
@@ -75,7 +75,8 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
 
 def _sanitize(name: str) -> str:
     """Make an untrusted name safe inside a code span, by replacing unsafe characters with U+FFFD."""
-    return "".join(char if char.isalnum() or char in SAFE_PUNCTUATION else "\ufffd" for char in name).strip() or "-"
+    chars = (char if char.isprintable() and char not in UNSAFE_PUNCTUATION else "\ufffd" for char in name)
+    return "".join(chars).strip() or "-"
 
 
 def _iter_front_matter(title: str, dataset: RunDataset, measurement: Measurement | None) -> Iterator[str]:
@@ -94,7 +95,10 @@ def _iter_front_matter(title: str, dataset: RunDataset, measurement: Measurement
             "metrics": [{"type": "bits_per_byte", "value": round(measurement.evaluation.bits_per_byte, 4)}],
         }
         fields["model-index"] = [{"name": title, "results": [result]}]
-    return (f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in fields.items())  # JSON is valid YAML.
+    for key, value in fields.items():
+        text = json.dumps(value, ensure_ascii=False)  # JSON is valid YAML.
+        # A viewer that knows no front matter renders these lines, so a name must not start an HTML tag or a link.
+        yield f"{key}: {text}".replace("<", r"\u003c").replace("](", r"]\u0028")
 
 
 def _describe_measurement(measurement: Measurement | None) -> str:
@@ -135,6 +139,8 @@ def _describe_run(run: MergedWeights) -> str:
 
 def _describe_workers(run: MergedWeights) -> str:
     workers, num_others = list_credited(run.records)
+    if not workers:
+        return "No worker is credited by name."
     lines = [
         "Members were invited, and guests joined on their own. All choose their names and report their token counts.",
         "",

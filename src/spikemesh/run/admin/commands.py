@@ -91,6 +91,7 @@ def moderate(
         add_context(reply.outcome, command, reply),
         pin=str(new_pins[-1].path) if new_pins else None,
         unpublished_keys=preview.unpublished_keys,
+        unknown_sealers=preview.unknown_sealers,
         loss_before_nats=preview.loss_before_nats,
         loss_after_nats=preview.loss_after_nats,
     )

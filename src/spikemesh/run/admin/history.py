@@ -28,7 +28,7 @@ from spikemesh.run.merged_weights import (
 )
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Roster, Update
-from spikemesh.swarm.crdt.records import FULL_SHARE
+from spikemesh.swarm.crdt.records import FULL_SHARE, derive_pool_key
 from spikemesh.swarm.crdt.tallies import RemovalReason
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -100,7 +100,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of its updates that are part of the model, including those in pools.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
-        last_time_s: Unix time of its last update, if any.
+        last_time_s: Unix time of its last update, or else of its last pool, if any.
         reputation: For a guest, the moving average of its updates' scores, as the newest pool that lists it reports.
             It is near 0 for noise.
         standing: For a guest, whether its reputation frees it from the limits on new keys.
@@ -166,17 +166,18 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     last = records.get_latest(key)
     if last is None and tallies:  # All of its updates were removed.
         last = tallies[0].latest
+    signed = last or records.get_latest(derive_pool_key(key))  # A sealer that does not train has only pools.
     credit = records.count_credit(key)
     entry = None if last is None else last.find_entry(key)
     return Member(
         key=key.hex(),
-        name="" if last is None else last.name,
+        name="" if signed is None else signed.name,
         invite="" if last is None else _get_invite_name(records.roster, last),
         role=_find_role(records.roster, key, last),
         num_updates=credit.num_updates,
         num_tokens=credit.num_tokens,
         num_removed=sum(tally.num_removed for tally in tallies),
-        last_time_s=None if last is None else last.time_s,
+        last_time_s=None if signed is None else signed.time_s,
         reputation=None if entry is None else entry.reputation,
         standing=None if entry is None else _find_standing(entry, was_established=was_established),
     )

@@ -51,8 +51,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_reached_members: The number of buckets and members that responded, without those that the command removes.
         is_behind: Whether this node stopped waiting for them before it had caught up.
         newest_update_s: The Unix time at which the newest update that this node knew was signed, if there is one.
-        num_updates: The number of updates in the model afterward.
-        removed_updates: The ids of the updates that the command removed from the model.
+        num_updates: The number of updates in the model afterward. Like the other counts, it includes those in pools.
+        removed_updates: The ids of the updates and pools that the command removed from the model.
+        num_removed_updates: The number of updates in them.
         num_removed_tokens: The number of tokens that these updates were trained on.
         removed_guests: The guests whose work is in the pools among these updates, those with the most tokens first.
         num_restored_updates: The number of updates that count again, because a restore point has them.
@@ -68,8 +69,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         kept_keys: The keys that stay members although it revoked their invite.
         sealers: The keys of all sealers afterward.
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
+        unknown_sealers: Those of these that have no pool either, and are not this node or a member among its peers.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
+        removes_own_sealer: Whether this node is one of them.
         num_tokens: The number of tokens in the updates that count afterward.
         budget_tokens: The run's budget afterward. None for a run that is trained with `attach`.
         old_budget_tokens: The budget before the command, if the command changed it.
@@ -92,6 +95,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     newest_update_s: int | None = None
     num_updates: int
     removed_updates: tuple[str, ...] = ()
+    num_removed_updates: int = 0
     num_removed_tokens: int = 0
     removed_guests: tuple[GuestWork, ...] = ()
     num_restored_updates: int = 0
@@ -106,8 +110,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     kept_keys: tuple[str, ...] = ()
     sealers: tuple[str, ...] = ()
     unseen_sealers: tuple[str, ...] = ()
+    unknown_sealers: tuple[str, ...] = ()
     added_sealers: tuple[str, ...] = ()
     removed_sealers: tuple[str, ...] = ()
+    removes_own_sealer: bool = False
     num_tokens: int = 0
     budget_tokens: int | None = None
     old_budget_tokens: int | None = None
@@ -176,11 +182,12 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_decisions=len(new.decisions) - 1,  # Nobody signed the first decision, which names the founder.
         reset_number=after.manifest.body.reset.number,
         newest_update_s=_find_newest_time_s(before),
-        num_updates=after.num_visible,
+        num_updates=after.num_trained_updates,
         removed_updates=tuple(record.id.hex() for record in removed),
+        num_removed_updates=_count_updates(removed),
         num_removed_tokens=sum(record.body.num_tokens for record in removed),
         removed_guests=list_guest_work([record.body for record in removed]),
-        num_restored_updates=len(_list_lost(after, before)),
+        num_restored_updates=_count_updates(_list_lost(after, before)),
         revoked_invites=tuple(old.invites[key].name for key in revoked),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
         kept_keys=_format_keys({key for invite in revoked for key in new.revoked[invite]}),
@@ -213,6 +220,10 @@ def _list_lost(before: RecordSet, after: RecordSet) -> list[Record]:
         if remaining is None or remaining.share == 0 < record.share:
             lost.append(record)
     return lost
+
+
+def _count_updates(records: Iterable[Record]) -> int:
+    return sum(sum(record.body.counts.values()) for record in records)
 
 
 def _find_newest_time_s(records: RecordSet) -> int | None:

@@ -28,6 +28,7 @@ from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
 from spikemesh.run.restore.validation import validate_point
 from spikemesh.swarm.crdt import Genesis, Rank, RecordSet, iter_terms
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
+from spikemesh.swarm.crdt.records import derive_pool_key
 from spikemesh.swarm.ledger.pins import WrongSum
 from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
@@ -95,7 +96,16 @@ def make_preview(
     elif command.action is not None and preview.removed_updates:
         preview = _preview_removal(folder, model, command.action)
     unpublished_keys = _list_unpublished_keys(folder, records, draft.records, preview)
-    return add_context(replace(preview, unpublished_keys=unpublished_keys), command, synced)
+    unknown_sealers = _list_unknown_sealers(folder, records, preview)
+    preview = replace(preview, unpublished_keys=unpublished_keys, unknown_sealers=unknown_sealers)
+    return add_context(preview, command, synced)
+
+
+def _list_unknown_sealers(folder: RunFolder, records: RecordSet, preview: Outcome) -> tuple[str, ...]:
+    """Return the sealers whose keys may be typing errors, because nothing shows that a node has them."""
+    known = {folder.read_node_id(), *folder.read_peer_proofs()}
+    keys = map(bytes.fromhex, preview.unseen_sealers)
+    return tuple(key.hex() for key in keys if key not in known and not records.get_latest(derive_pool_key(key)))
 
 
 def _list_unpublished_keys(folder: RunFolder, before: RecordSet, after: RecordSet, preview: Outcome) -> tuple[str, ...]:
@@ -111,7 +121,8 @@ def _list_unpublished_keys(folder: RunFolder, before: RecordSet, after: RecordSe
 def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     """Add where the command returns to, whom the node has reached, and what it knew about the sum."""
     wrong = reply.sum_check.wrong
-    other_sealers = set(outcome.sealers) - {reply.peers[0].id.hex()}
+    own_key = reply.peers[0].id.hex()
+    other_sealers = set(outcome.sealers) - {own_key}
     # A peer that the command throws out may have hidden what it knows.
     reached = {key.hex() for key in reply.reached_members}.difference(outcome.excluded_keys, outcome.removed_sealers)
     return replace(
@@ -121,6 +132,7 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
         num_reached_sealers=len(reached & other_sealers),
         num_reached_members=len(reached) + reply.num_reached_buckets,
         is_behind=reply.is_behind,
+        removes_own_sealer=own_key in outcome.removed_sealers,
         restore_point=command.restore_point,
         to_initial_weights=command.to_initial_weights,
         wrong_sum_signer=None if wrong is None else wrong.signer.hex(),

@@ -199,5 +199,5 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
         if worker.state == "training" and worker.tokens_per_s:
             yield worker.describe_speed()
     yield format_count(stats.num_peers, "peer")
-    yield format_count(stats.num_updates, "update")
+    yield format_count(stats.num_trained_updates, "update")
     yield f"{format_bytes(stats.sent_bytes)} sent, {format_bytes(stats.received_bytes)} received"

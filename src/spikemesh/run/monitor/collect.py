@@ -67,13 +67,14 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         run_id=node.ledger.run_id.hex(),
         name=node.name,
         run_name=node.ledger.genesis.name,
+        is_public=node.ledger.genesis.is_public,
         digest=replica.digest.hex(),
         set_digest=records.digest.hex(),
         num_parameters=node.ledger.num_coordinates,
         num_records=len(records),
         num_updates=records.num_visible,
         num_pools=num_pools,
-        num_pooled_updates=sum(records.counts.values()) - num_published,
+        num_pooled_updates=records.num_trained_updates - num_published,
         num_own_updates=records.counts.get(node.id, 0),
         num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,
@@ -144,7 +145,8 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
     guests = pooler.guests
     newest_first = reversed(pooler.queue.log.screened.items())
     screened = []
-    for key, found in heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: item[1].num_updates):
+    worst = heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: (item[1].is_current, item[1].num_updates))
+    for key, found in worst:
         screened.append(
             ScreenedGuest(
                 id=key.hex(),
@@ -152,6 +154,7 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
                 reputation=guests[key].reputation if key in guests else 0.0,
                 num_rejected=found.num_updates,
                 reason=str(found.reason),
+                is_current=found.is_current,
             )
         )
     records = node.ledger.records

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
+from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
 STALE_AFTER_S = 60.0
@@ -176,7 +177,8 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
     if stats.role in ("banned", "revoked"):
         cause = "banned this node" if stats.role == "banned" else "revoked this node's invite"
         text = f"the admin has {cause}, so it can only follow the run"
-        yield Notice.error(Code.NO_LONGER_MEMBER, text, hint="Ask the admin for a new ticket.", role=stats.role)
+        hint = PUBLIC_BAN_HINT if stats.is_public else "Ask the admin for a new ticket."
+        yield Notice.error(Code.NO_LONGER_MEMBER, text, hint=hint, role=stats.role)
     if stats.num_diverged:
         yield Notice.warning(
             Code.PEERS_DIVERGED,

@@ -25,7 +25,7 @@ def list_metrics(stats: NodeStatistics) -> list[Metric]:
 
 
 def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, str]]:
-    yield "merged_updates", stats.num_updates, "Updates in the merged model."
+    yield "merged_updates", stats.num_trained_updates, "Updates in the merged model."
     yield "merged_own_updates", stats.num_own_updates, "Updates in the merged model that this node trained."
     yield "merged_tokens", stats.num_tokens, "Tokens that the workers of the merged updates report."
     yield "run_budget_tokens", stats.budget_tokens, "Merged tokens at which training ends."

@@ -48,6 +48,8 @@ class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
     num_rejected: int
     reason: str
     """Why the last of them was rejected. It is a key of `REASONS`."""
+    is_current: bool = True
+    """Whether that was the guest's latest update."""
 
 
 class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +65,7 @@ class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_withheld: int = 0
     """The number of updates that this sealer has discarded with their whole pool since it started."""
     screened: tuple[ScreenedGuest, ...] = ()
-    """Some guests whose updates were rejected, those with the most rejections first."""
+    """Some guests whose updates were rejected. The current cases come first, and then the most frequent ones."""
     outage: str | None = None
     """Why this sealer cannot screen updates now, or None if it can."""
 

@@ -127,7 +127,7 @@ class Recorder:
         accumulator = replica.accumulator
         with self._logging_errors("a sample of the model"):
             theta = ledger.materialize(accumulator)[:]
-            num_updates = replica.records.num_visible
+            num_updates = replica.records.num_trained_updates
             sample = self._model.sample(ledger.genesis, theta, accumulator.digest, num_updates)
             write_file_atomic(self._folder / model_sample.FILE_NAME, msgspec.json.encode(sample))
 

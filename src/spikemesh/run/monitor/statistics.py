@@ -243,6 +243,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The node's display name."""
     run_name: str = ""
     """The run's display name."""
+    is_public: bool = False
+    """Whether anyone may join the run as a guest."""
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     """The unit in which to show the losses."""
     can_generate: bool = False

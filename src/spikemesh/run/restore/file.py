@@ -90,7 +90,7 @@ def _iter_members(folder: Path, replica: Replica, max_records_bytes: int) -> Ite
     summary = Summary(
         run_id=manifest.body.run_id.hex(),
         digest=replica.digest.hex(),
-        num_updates=replica.records.num_visible,
+        num_updates=replica.records.num_trained_updates,
     )
     yield SUMMARY, msgspec.json.encode(summary)
     for index, chunk in enumerate(replica.accumulator.chunks):

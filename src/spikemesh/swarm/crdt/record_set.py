@@ -221,6 +221,11 @@ class RecordSet:
             counts.update(record.body.counts)
         return +counts  # The unary plus drops the keys without updates.
 
+    @property
+    def num_trained_updates(self) -> int:
+        """The total that users see. Unlike `num_visible`, it counts a pool as the guests' updates in it."""
+        return sum(self.counts.values())
+
     def count_credit(self, key: bytes) -> Credit:
         """Return the updates and tokens of a member or guest, without those that were removed or have the share 0."""
         num_updates, num_tokens = self._unsealed_credit.get(key, Credit())

@@ -30,6 +30,8 @@ class ScreenedKey(NamedTuple):
     name: str
     num_updates: int
     reason: Rejection
+    is_current: bool = True
+    """Whether the guest's latest update is one of them."""
 
 
 class GuestLog:
@@ -56,6 +58,8 @@ class GuestLog:
         if len(self._outcomes) > MAX_LOGGED_KEYS:
             new_keys = (key for key in self._outcomes if not self._is_established(key))
             del self._outcomes[next(new_keys, next(iter(self._outcomes)))]
+        if rejection not in FAULTS and update.signer in self.screened:
+            self.screened[update.signer] = self.screened[update.signer]._replace(is_current=False)
         if rejection is Rejection.WITHHELD:
             self.num_withheld += 1
         if rejection is not None:

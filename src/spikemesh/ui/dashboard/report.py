@@ -110,4 +110,4 @@ def _sample_current_model(run: RunFolder) -> ModelSample | None:
     if sample_model is None or genesis.num_coordinates > MAX_PARAMETERS:
         return None
     merged = read_merged_weights(run.path)
-    return clean_sample(sample_model(merged.genesis, merged.theta, merged.digest, merged.records.num_visible))
+    return clean_sample(sample_model(merged.genesis, merged.theta, merged.digest, merged.records.num_trained_updates))

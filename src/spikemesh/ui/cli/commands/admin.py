@@ -95,13 +95,15 @@ def budget(
         typer.Argument(metavar="TOKENS", help="The new budget, such as 10M or 25B, counted from the start of the run."),
     ] = None,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Show or change how many tokens the run trains on.
 
     All workers train until their updates together have this many tokens. The learning rate decays over the last part
-    of the budget, so to end a run early, leave it some tokens for that. If you raise the budget of a finished run,
-    the workers that are still running resume on their own. Only the run's admin can change the budget.
+    of the budget, so to end a run early, leave it some tokens for that. A budget that is already spent needs your
+    confirmation. If you raise the budget of a finished run, the workers that are still running resume on their own.
+    Only the run's admin can change the budget.
 
     \b
     Examples:
@@ -119,7 +121,7 @@ def budget(
         return
     with usage_errors("TOKENS"):
         num_tokens = parse_tokens(tokens)
-    run = _open_run(folder, dry_run=dry_run, yes=True, as_json=as_json)
+    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
     print_outcome(run.set_budget(num_tokens), folder, as_json=as_json)
 
 
@@ -262,7 +264,7 @@ def log(
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
     in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. A pool is
-    the sum of some guests' updates, which a sealer has published. `--json` lists all its guests.
+    the sum of some guests' updates, which a sealer has published. `--json` lists that sealer and all guests.
 
     \b
     Example:
@@ -290,20 +292,24 @@ def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measur
         suggests_measuring = not measure and model.make_evaluator is not None
         hint = "; --measure checks it" if suggests_measuring else ""
         print(f"\n* as reported by the worker{hint}")
+    if any(entry.guests is not None for entry in entries):
+        print("\n`spikemesh admin members FOLDER --all` shows the key of each guest")
 
 
 def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[object, ...]:
     mark = "*" if entry.loss_source == "worker" else " "
     loss = "" if entry.loss_nats is None else f"{loss_scale * entry.loss_nats:.4g}"
+    worker = entry.worker[:ID_DIGITS]
     name = entry.name
-    if entry.guests is not None:
+    if entry.guests is not None:  # Next to these names, the sealer's key would be taken for a guest's, and banned.
+        worker = f"(pool of {format_count(len(entry.guests), 'guest')})"
         name = format_names([guest.name or guest.key[:ID_DIGITS] for guest in entry.guests])
     return (
         entry.id[:ID_DIGITS],
         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(entry.time_s, YEAR_3000_S))),
-        entry.worker[:ID_DIGITS],
+        worker,
         name,
-        entry.invite if entry.guests is None else f"(pool of {format_count(len(entry.guests), 'guest')})",
+        entry.invite if entry.guests is None else "",
         entry.round,
         format_bytes(entry.num_bytes),
         "" if entry.loss_change_nats is None else f"{loss_scale * entry.loss_change_nats:+.3g}{mark}",

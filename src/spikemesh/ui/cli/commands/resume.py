@@ -35,7 +35,7 @@ def _describe_training(run: RunFolder) -> str:
     """Describe what a running node does now that the requested pause has ended."""
     stats = run.read_statistics()
     config = run.read_config()
-    role_reason = None if stats is None else find_role_pause(stats.role, run.path)
+    role_reason = None if stats is None else find_role_pause(stats.role, run.path, is_public=stats.is_public)
     pauses = PausePolicy(run.path, config.hours, pause_on_battery=config.train and config.pause_on_battery is not False)
     reason = role_reason or pauses.get_reason()
     if reason:

@@ -202,7 +202,8 @@ def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]
     yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
     if pooling.num_withheld:
         yield "withheld", f"{format_count(pooling.num_withheld, 'update')}, in pools that would have raised the loss"
-    for index, guest in enumerate(pooling.screened[:MAX_SCREENED]):
+    screened = [guest for guest in pooling.screened if guest.is_current]
+    for index, guest in enumerate(screened[:MAX_SCREENED]):
         label = "screened out" if index == 0 else ""
         name = f"{guest.id[:10]} {escape_name(guest.name)}".strip()
         rejected = format_count(guest.num_rejected, "update")
@@ -229,6 +230,8 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
 
 def _build_validation_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     if not stats.validation_curve:
+        if stats.budget_tokens is not None:  # An attached model has neither.
+            yield "validation", "pending; a sealer scores the first update, which can take hours for a large model"
         return
     point = stats.validation_curve[-1]
     model = f"after {format_tokens(point.num_tokens)} tokens"
@@ -288,7 +291,7 @@ def _build_dataset_rows(dataset: DatasetStatistics, num_final_updates: int | Non
     if dataset.loss_curve_nats:
         losses = [nats_to_bits(point.loss_nats) for point in dataset.loss_curve_nats]
         num_measured = dataset.loss_curve_nats[-1].num_updates
-        when = "" if num_final_updates in (None, num_measured) else f" after {format_count(num_measured, 'update')}"
+        when = "" if num_final_updates in (None, num_measured) else " for an earlier model"
         summary = f"held-out loss {losses[-1]:.3f} bpb{when}, initially {losses[0]:.3f}"
         curve = draw_sparkline(losses)
         yield "merged model", f"{summary}\n{curve}" if can_print(curve) else summary

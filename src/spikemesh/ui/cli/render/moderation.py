@@ -41,8 +41,10 @@ def format_time_since(time_s: float) -> str:
 
 
 def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
-    """Show a preview and return whether to sign. A new sealer or budget discards nothing, and is signed at once."""
-    if (preview.added_sealers or preview.old_budget_tokens) and not dry_run:
+    """Show a preview and return whether to sign. A new sealer or a budget that is not spent is signed at once."""
+    has_tokens_left = preview.budget_tokens is not None and preview.num_tokens < preview.budget_tokens
+    is_harmless = preview.added_sealers or (preview.old_budget_tokens and has_tokens_left)
+    if is_harmless and not dry_run:
         return True
     will_ask = not dry_run and not yes
     if not (dry_run and as_json):
@@ -102,9 +104,11 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(preview.kept_keys)}"
     if preview.removed_sealers:
         yield f"this removes the sealer {_format_keys(preview.removed_sealers)}, for good"
+    if preview.removes_own_sealer:
+        yield "warning: this removes YOUR OWN NODE as a sealer"
     yield from _describe_unseen_sealers(preview)
     yield from _describe_sum(preview)
-    removed = format_count(len(preview.removed_updates), "update")
+    removed = format_count(preview.num_removed_updates, "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
     yield from _describe_removed_guests(preview.removed_guests)
     if preview.removed_updates and preview.budget_tokens is not None:
@@ -153,14 +157,13 @@ def _describe_state(preview: Outcome) -> Iterator[str]:
 
 
 def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
-    if not outcome.unseen_sealers:
-        return
-    keys = _format_keys(outcome.unseen_sealers)
-    if outcome.revoked_invites:
+    if outcome.unseen_sealers and outcome.revoked_invites:
+        keys = _format_keys(outcome.unseen_sealers)
         yield f"these sealers stay, and the run does not know which invite they have: {keys}"
         yield "if one belongs to the same person, ban it by its key"
-    elif outcome.added_sealers or outcome.removed_sealers:
-        yield f"these sealers have never published an update, so check that their keys are right: {keys}"
+    elif outcome.unknown_sealers and (outcome.added_sealers or outcome.removed_sealers):
+        keys = _format_keys(outcome.unknown_sealers)
+        yield f"this node has never heard from these sealers, so check that their keys are right: {keys}"
 
 
 def _describe_sum(preview: Outcome) -> Iterator[str]:
@@ -201,7 +204,7 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.restore_point is not None:
         yield f"returned to the restore point {outcome.restore_point}"
     if outcome.removed_updates:
-        yield f"removed {format_count(len(outcome.removed_updates), 'update')}; the model now has {outcome.num_updates}"
+        yield f"removed {format_count(outcome.num_removed_updates, 'update')}; the model now has {outcome.num_updates}"
     if outcome.pin is not None:
         yield f"the model from before is pinned as {outcome.pin}, so that you can roll back to it"
         yield f"once you no longer need it, run: spikemesh config {quote_path(folder)} --release-pins"

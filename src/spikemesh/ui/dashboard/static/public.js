@@ -4,11 +4,13 @@ const WORKERS_SHOWN = 20;
 const STALE_S = 3600; // The node writes the page every minute, but the organizer may upload it less often.
 
 const { public: run, validation_curve: curve, sample, frozen_s: frozenS } = JSON.parse(byId("state").textContent);
+const isFinished = run.num_tokens >= run.budget_tokens;
 const longCount = new Intl.NumberFormat("en", { notation: "compact", compactDisplay: "long" });
 
 function showGoal() {
   document.title = `${run.run_name} · ${document.title}`;
   setText("run-name", run.run_name);
+  setText("verb", isFinished ? "have trained" : "are training");
   setText("size", `${longCount.format(run.num_weights)} weights (${longCount.format(run.num_parameters)} trainable)`);
   const link = element("a", { href: `https://huggingface.co/datasets/${run.hub_repo}` }, run.hub_repo);
   byId("dataset").append(run.hub_repo ? link : run.dataset || "text that each volunteer brings");
@@ -16,7 +18,7 @@ function showGoal() {
 
 /** Return the color, the summary and the advice for the run's status. */
 function describeStatus(ageS) {
-  if (run.num_tokens >= run.budget_tokens) {
+  if (isFinished) {
     return ["ok", "This run has finished. Thank you!", "Nothing is left to train, unless the organizer adds more."];
   }
   const advice = "The run may have moved on, and joining may fail. Reload the page, or ask the organizer.";
@@ -101,6 +103,8 @@ showCommands();
 showUsage();
 showWorkers(WORKERS_SHOWN);
 byId("all-workers").onclick = () => showWorkers(Infinity);
+byId("join-section").hidden = isFinished;
+byId("usage-section").hidden = isFinished;
 byId("sample-section").hidden = !sample;
 setText("sample", sample);
 byId("validation-section").hidden = !curve.length;

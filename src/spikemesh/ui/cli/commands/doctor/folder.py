@@ -78,7 +78,7 @@ def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     statistics = run.read_statistics()
     if statistics is None:
         return
-    role_pause = find_role_pause(statistics.role, run.path)
+    role_pause = find_role_pause(statistics.role, run.path, is_public=genesis.is_public)
     if role_pause is not None and (statistics.role == "banned" or run.read_config().train):
         yield note("membership", role_pause.text, role_pause.hint)
     for notice in find_notices(statistics, is_running=run.is_running):

@@ -212,7 +212,7 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
     if any(finding.message == OTHER_PROTOCOL for finding in findings):
         hint = advise_upgrade()
     elif contacts.peers:
-        hint = "Ask a participant for a fresh ticket from a running node, and allow UDP in your firewall."
+        hint = "Allow UDP in your firewall. Try later, or with a fresh ticket from a running node or the run's page."
     else:
         hint = "Check the bucket's path or URL, and that its disk is mounted or its credentials are set."
     summary = f"none of {len(findings)} known peers and buckets is reachable"
