@@ -13,6 +13,7 @@ from pathlib import Path
 
 from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
 from spikemesh.run.monitor.statistics import NodeStatistics, read_statistics
+from spikemesh.swarm.clock import NICENESS
 from tests.hang import HANG_S
 from tests.installer.windows_user import WindowsUser
 from tests.network.lab import Host
@@ -167,7 +168,8 @@ class WindowsMachine(Machine):
         subprocess.run(["wineserver", "--wait"], env=variables, timeout=HANG_S, check=True)
 
     def _build_terminal(self, line: str) -> list[str]:
-        return self._user.build_terminal(line)
+        # Wine ignores a program's request for a low priority, so this guest would crowd out the others.
+        return ["nice", "-n", str(NICENESS), *self._user.build_terminal(line)]
 
     def _build_variables(self) -> dict[str, str]:
         return self._user.variables | {"PYTHONPYCACHEPREFIX": windows.to_windows_path(self.home / "compiled")}

@@ -10,6 +10,7 @@ import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.pooling.reputations import MIN_REPUTATION
+from spikemesh.utils.system.process import usable_cores
 
 FIRST_BUDGET_SHARE = 0.6
 RAISE_AT = 0.45
@@ -109,9 +111,13 @@ class Rehearsal:
     def _install(self) -> None:
         start_s = time.monotonic()
         commands = self._read_page()["install_commands"]
-        for machine in (self._world.alice, *self._world.guests):
+
+        def install(machine: Machine) -> None:
             machine.install(commands[machine.system], self._mirror_variables)
             self._world.log(f"{machine.name} has installed")
+
+        with ThreadPoolExecutor(usable_cores()) as pool:
+            list(pool.map(install, [*self._world.guests, self._world.alice]))
         self.install_s = time.monotonic() - start_s
 
     def _name_sealer(self) -> None:
