@@ -146,7 +146,7 @@ def test_first_validation_point_is_announced_if_there_will_be_one(
     node: RunFolder, run: Run, budget: int | None
 ) -> None:
     node.write_statistics(msgspec.structs.replace(make_statistics(), budget_tokens=budget, validation_curve=()))
-    assert ("a sealer scores" in run("status", node.path)[1]) == (budget is not None)
+    assert ("pending; " in run("status", node.path)[1]) == (budget is not None)
 
 
 def test_running_state_comes_from_folder_lock(node: RunFolder, run: Run) -> None:

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.shutdown import GracefulShutdown
@@ -124,7 +125,7 @@ def test_large_tensors_use_huge_pages(keep: bool) -> None:
 
 def test_join_configures_the_allocator_before_starting_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     order: list[str] = []
-    joining = SimpleNamespace(folder=RunFolder(tmp_path), training="whatever it is")
+    joining = SimpleNamespace(folder=RunFolder(tmp_path), config=NodeConfig(), training="whatever it is")
     monkeypatch.setattr(join_module, "prepare_join", lambda *_, **__: joining)
     monkeypatch.setattr(join_module, "run_node", lambda *_, **__: "network")
     monkeypatch.setattr(join_module, "keep_freed_memory", lambda: order.append("memory"))
