@@ -255,7 +255,10 @@ def test_newcomer_computes_the_same_run_from_the_bucket(expected: Expected, name
     with join_elsewhere(expected[ticket], folder, buckets=["bucket"], train=False, on_event=events.append) as node:
         wait_until(lambda: bool(list_damage(events)) or len(node.log()) == len(description["log"]), node.statistics)
     assert not list_damage(events)
-    assert_keeps(common.describe_run(folder), description)
+    found = common.describe_run(folder)
+    for run in (found, description):  # Nodes need not list concurrent updates in the same order.
+        run["log"].sort(key=lambda entry: entry["id"])
+    assert_keeps(found, description)
 
 
 @pytest.mark.long

@@ -134,21 +134,30 @@ def test_points_follow_the_budget_and_do_not_add_many_manifests() -> None:
         sealer.admission.switch_listeners.append(lambda _, new: manifests.append(new.manifest))
         await train(mesh, 0, 3 * POINTS_PER_BUDGET, period_s=1.0)
         await wait_for_last_point(mesh)
-        assert list_tokens(sealer) == [1, *range(3, 3 * POINTS_PER_BUDGET + 1, 3)]
+        assert list_tokens(sealer) == [*range(3, 3 * POINTS_PER_BUDGET + 1, 3)]
         assert len(manifests) <= 2 + 3 * POINTS_PER_BUDGET / MIN_INTERVAL_S
 
     run(scenario, budget=3 * POINTS_PER_BUDGET)
 
 
-@pytest.mark.parametrize(("budget", "expected"), [(10**9, [1, 2]), (None, [])])
-def test_a_long_run_is_scored_at_once_and_then_by_the_clock(budget: int | None, expected: list[int]) -> None:
+@pytest.mark.parametrize(("budget", "expected"), [(10**9, [2]), (None, [])])
+def test_a_slow_run_is_scored_by_the_clock_unless_it_has_no_budget(budget: int | None, expected: list[int]) -> None:
     async def scenario(mesh: Mesh) -> None:
         sealer = await mesh.join(0, score=score)
-        await train(mesh, 0, 1, period_s=MAX_PERIOD_S + MIN_INTERVAL_S)
+        await train(mesh, 0, 1, period_s=MAX_PERIOD_S)
         await train(mesh, 0, 2, period_s=MIN_INTERVAL_S)
         assert list_tokens(sealer) == expected
 
     run_in_mesh("gossip", scenario, genesis=replace(GENESIS, budget_tokens=budget, round_tokens=budget and 1))
+
+
+def test_a_public_run_is_scored_after_its_first_update() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        sealer = await mesh.join(0, score=score)
+        await train(mesh, 0, 3, period_s=2 * MIN_INTERVAL_S)
+        assert list_tokens(sealer) == [1]
+
+    run_in_mesh("gossip", scenario, genesis=replace(GENESIS, budget_tokens=10**9, round_tokens=1, is_public=True))
 
 
 def is_scoring(work: Callable[..., Any]) -> bool:

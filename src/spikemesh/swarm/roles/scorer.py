@@ -30,7 +30,7 @@ that call raises an exception to stop it.
 
 POINTS_PER_BUDGET = 32
 MAX_PERIOD_S = 3600.0
-"""After the first update, a point is due after each such fraction of the budget, and after this time with training."""
+"""A point is due after each such fraction of the budget, and after this time if the model has been trained since."""
 
 REST_RATIO = 9
 FINAL_REST_RATIO = 1
@@ -126,7 +126,9 @@ class Scorer:
         budget = records.budget_tokens
         if budget is None or records.waiting or not scored_tokens < records.num_tokens <= MAX_COUNTER:
             return False
-        if not scored_tokens or records.is_budget_spent or now_s - self._scored_at_s >= MAX_PERIOD_S:
+        if not scored_tokens and self._ledger.genesis.is_public:  # Its page should show a loss from the start.
+            return True
+        if records.is_budget_spent or now_s - self._scored_at_s >= MAX_PERIOD_S:
             return True
         return POINTS_PER_BUDGET * records.num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
 

@@ -231,7 +231,7 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
 def _build_validation_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     if not stats.validation_curve:
         if stats.budget_tokens is not None:  # An attached model has neither.
-            yield "validation", "pending; a sealer with a validation set scores the first update, which can take hours"
+            yield "validation", "pending; a sealer with a validation set starts scoring within an hour of training"
         return
     point = stats.validation_curve[-1]
     model = f"after {format_tokens(point.num_tokens)} tokens"
