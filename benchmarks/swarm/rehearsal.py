@@ -4,7 +4,7 @@ Two sealers and seven guests are real processes in an emulated network. The gues
 two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or go. The run meets a
 partition and an outage of its data server, and gets a larger budget.
 
-    short   Train `nano`, and compare it with centralized training. This takes ten minutes on two cores.
+    short   Train `nano` for ten minutes on two cores, and compare it with centralized training, which is cached.
     full    Train `storybook` on its whole budget.
     clean   The same without the attack, the departures, the outage and the partition.
 
