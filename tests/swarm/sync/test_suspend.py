@@ -49,11 +49,11 @@ class SuspendableTime:
         else:
             self._slept_s += duration_s
 
-    def monotonic(self) -> float:
+    def perf_counter(self) -> float:
         return asyncio.get_running_loop().time()
 
     def clock_gettime(self, _number: int) -> float:
-        return self.monotonic() + self._slept_s
+        return self.perf_counter() + self._slept_s
 
 
 @pytest.fixture(params=[True, False], ids=["timers run", "timers stop"])
