@@ -24,42 +24,42 @@ from benchmarks.edge.parts.bandwidth import report_bandwidth
 from benchmarks.edge.parts.chromium import report_chromium
 from benchmarks.edge.parts.fuzzing import report_fuzzing
 from benchmarks.edge.parts.shipped import report_shipped
-from benchmarks.model.quality_parts.corpora import Books
+from benchmarks.model.quality_parts.corpora import Stories
 from spikemesh.lm.pretrained import SHIPPED_FILE
 
 FOLDER = ROOT / "build" / "edge"
 
 
-def read_test_chapters(arguments: argparse.Namespace) -> list[bytes]:
-    """Return the test split's chapters, cut off after `--test-bytes` in all."""
-    chapters = Books(arguments.data).read("test")
-    num_bytes_left = arguments.test_bytes or sum(map(len, chapters))
+def read_test_stories(arguments: argparse.Namespace) -> list[bytes]:
+    """Return the test split's stories, cut off after `--test-bytes` in all."""
+    stories = Stories(arguments.stories).read("test")
+    num_bytes_left = arguments.test_bytes or sum(map(len, stories))
     documents = []
-    for chapter in chapters:
+    for story in stories:
         if num_bytes_left > 0:
-            documents.append(chapter[:num_bytes_left])
-        num_bytes_left -= len(chapter)
+            documents.append(story[:num_bytes_left])
+        num_bytes_left -= len(story)
     return documents
 
 
 def run_bandwidth(report: Report) -> None:
     arguments = report.arguments
-    text = b"\n\n".join(Books(arguments.data).read("test"))
+    text = b"\n\n".join(Stories(arguments.stories).read("test"))
     report_bandwidth(report, text, FOLDER, num_turns=arguments.turns)
 
 
 def run_shipped(report: Report) -> None:
     arguments = report.arguments
-    documents = read_test_chapters(arguments)
+    documents = read_test_stories(arguments)
     report_shipped(report, arguments.model, documents, FOLDER, num_turns=arguments.turns)
 
 
 def run_arm(report: Report) -> None:
-    report_arm(report, report.arguments.model, read_test_chapters(report.arguments))
+    report_arm(report, report.arguments.model, read_test_stories(report.arguments))
 
 
 def run_chromium(report: Report) -> None:
-    report_chromium(report, report.arguments.model, read_test_chapters(report.arguments))
+    report_chromium(report, report.arguments.model, read_test_stories(report.arguments))
 
 
 PARTS = {
@@ -74,13 +74,13 @@ PARTS = {
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=PARTS)
-    parser.add_argument("--data", type=Path, required=True, help="the folder with the splits of the books")
+    parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
     parser.add_argument("--model", type=Path, default=SHIPPED_FILE, help="a file to use instead of the shipped one")
     parser.add_argument("--test-bytes", type=int, help="score only the start of the test split")
     parser.add_argument("--turns", type=int, default=100, help="repeats of each timing; default: 100")
     report = Report(__file__, parser=parser)
     try:
-        Books(report.arguments.data).read("test")
+        Stories(report.arguments.stories).read("test")
     except ValueError as error:
         parser.error(str(error))
     torch.set_num_threads(1)

@@ -1,7 +1,7 @@
 """Check that transformers and diffusers load the folders that `spikemesh merge` writes.
 
-The libraries are installed under build/loaders on first use. `scripts/check_loaders.py` creates pairs of tiny models
-offline, the command line merges them, and the script compares every loaded element with the expected value.
+`scripts/check_loaders.py` creates pairs of tiny models offline, the command line merges them, and the script compares
+every loaded element with the expected value.
 
 The cases cover single files, shards, dtype conversion, tied weights, remote code and variants.
 """
@@ -13,14 +13,12 @@ import os
 import subprocess
 import sys
 import tempfile
+from importlib.metadata import version
 from pathlib import Path
 
-from benchmarks import ROOT
-from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
 
-ENVIRONMENT_FOLDER = ROOT / "build" / "loaders"
-PACKAGES = ("transformers==5.24.0", "diffusers==0.42.1", "accelerate==1.15.0")
+LIBRARIES = ("transformers", "diffusers", "torch")
 SCRIPT = Path(__file__).parent / "scripts" / "check_loaders.py"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "TRANSFORMERS_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": ""}
 SHARDED = ("--shard-size", "2KB")
@@ -46,9 +44,9 @@ NOTES = {
 }
 
 
-def run_script(python: Path, action: str, folder: Path) -> str:
+def run_script(action: str, folder: Path) -> str:
     environment_variables = {"HF_HOME": str(folder / "home"), "PATH": os.environ["PATH"]}
-    command = [str(python), str(SCRIPT), action, str(folder)]
+    command = [sys.executable, str(SCRIPT), action, str(folder)]
     return subprocess.run(
         command, check=True, stdout=subprocess.PIPE, text=True, env={**OFFLINE, **environment_variables}
     ).stdout
@@ -64,13 +62,12 @@ def merge_all(folder: Path) -> None:
 
 def main() -> int:
     report = Report(__file__, __doc__)
-    python = ensure_environment(ENVIRONMENT_FOLDER, packages=PACKAGES) / "python"
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        run_script(python, "make", folder)
+        run_script("make", folder)
         merge_all(folder)
-        checks = [json.loads(line) for line in run_script(python, "check", folder).splitlines()]
-    report.record("loaders", ", ".join(PACKAGES[:2]), "versions", note="torch 2.13.0")
+        checks = [json.loads(line) for line in run_script("check", folder).splitlines()]
+    report.record("loaders", ", ".join(f"{name}=={version(name)}" for name in LIBRARIES), "versions", note="")
     report.at_least(
         "folders", len(checks), "folders loaded", target=sum(map(len, MERGES.values())), note="all merged folders"
     )

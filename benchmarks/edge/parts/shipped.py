@@ -18,7 +18,7 @@ from spikemesh.utils.units import nats_to_bits
 
 BPB = "bits per byte"
 
-TARGET_LOSS = 1.57
+TARGET_LOSS = 0.88
 MAX_LOSS_DIFFERENCE = 0.002
 MAX_FILE_BYTES = 8_000_000
 MAX_MEMORY_BYTES = 512_000
@@ -51,7 +51,7 @@ def report_shipped(report: Report, path: Path, documents: Sequence[bytes], folde
     report.at_most("file", path.stat().st_size, "bytes", target=MAX_FILE_BYTES, note="")
     _report_costs(report, path, b"\n\n".join(documents), folder, num_turns)
     loss = score_in_runtime(path, documents)
-    note = f"in the C runtime, on {sum(map(len, documents)):,} bytes, each chapter from the initial state"
+    note = f"in the C runtime, on {sum(map(len, documents)):,} bytes, each story from the initial state"
     report.at_most("loss", loss, BPB, target=TARGET_LOSS, note=note)
     torch_loss = score_in_torch(path, documents)
     report.record("loss.torch", torch_loss, BPB, note="the same weights, dequantized")

@@ -1,6 +1,6 @@
 """Create tiny Hugging Face models, and check their merges with each library's own loader.
 
-This script runs in an environment with transformers and diffusers, but without spikemesh:
+This script does not import spikemesh, so that its expected values are independent:
 
     python check_loaders.py make FOLDER    writes the inputs FOLDER/CASE/a and b
     python check_loaders.py check FOLDER   loads each FOLDER/CASE/out-* and prints one line of JSON

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -22,6 +22,8 @@ SITUATIONS = {
     *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
 }
 
+SEEDS = range(100)
+"""These histories expose each of the broken rules below. The benchmark `membership` runs a thousand."""
 BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "anyone may publish": ("crdt.roster.Roster.is_member", lambda *_: True),
     "a ban exempts nothing": ("crdt.roster.Roster.exempts", lambda *_: False),
@@ -43,10 +45,9 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(30), range(30, 400)], ids=["short", "long"])
-def test_no_history_breaks_an_invariant(seeds: Sequence[int], caplog: pytest.LogCaptureFixture) -> None:
+def test_no_history_breaks_an_invariant(caplog: pytest.LogCaptureFixture) -> None:
     events = Counter[str]()
-    for seed in seeds:
+    for seed in SEEDS:
         events.update(run_random_history(seed).events)
     assert events.keys() >= SITUATIONS
     assert not caplog.records  # A request handler that raised would have logged an error.
@@ -59,7 +60,7 @@ def test_some_history_fails_if_a_rule_is_broken(
 ) -> None:
     monkeypatch.setattr(f"spikemesh.swarm.{target}", broken)
     with pytest.raises(InvariantViolation):
-        for seed in range(100):
+        for seed in SEEDS:
             # A broken rule may make a node refuse to sign its own manifest, before any invariant is checked.
             with contextlib.suppress(ModerationError):
                 run_random_history(seed)
