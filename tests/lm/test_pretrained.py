@@ -6,6 +6,7 @@ import hashlib
 import json
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,12 @@ from spikemesh.lm.loading import read_model
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.model.runtime_file import find_runtime_file
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.pretrained import SHIPPED_FILE, SHIPPED_NAME, find_model
+from spikemesh.lm.pretrained import SHIPPED_FILE, SHIPPED_NAME, SHIPPED_PROMPT, find_model
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 CARD = Path(__file__).parents[2] / "docs" / "reference" / "storybook.md"
+SAMPLES = CARD.with_name("storybook-samples.toml")
+SAMPLE_BYTES = 1000
 STORY = (
     "The little girl opened the door and looked out into the garden. It was a beautiful morning, and the birds were "
     'singing in the old apple tree. "Come here, my dear," said her mother, "and tell me what you can see."'
@@ -43,8 +46,19 @@ def test_the_file_is_small_and_runs_in_place() -> None:
 def test_the_card_describes_this_file() -> None:
     card = CARD.read_text()
     assert hashlib.sha256(SHIPPED_FILE.read_bytes()).hexdigest() in card
-    sample = spikemesh.generate(SHIPPED_NAME, "Once upon a time", num_bytes=300)
+    sample = spikemesh.generate(SHIPPED_NAME, num_bytes=SAMPLE_BYTES)
     assert " ".join(sample.split()) in " ".join(card.replace("\n>", "\n").split())
+
+
+def test_the_rated_samples_are_the_first_twenty() -> None:
+    samples = tomllib.loads(SAMPLES.read_text())["sample"]
+    assert [sample["seed"] for sample in samples] == list(range(20))
+    for sample in samples:
+        continuation = spikemesh.generate(SHIPPED_NAME, num_bytes=SAMPLE_BYTES, seed=sample["seed"])
+        assert sample["text"] == SHIPPED_PROMPT + continuation
+    num_grammatical = sum(sample["is_mostly_grammatical"] for sample in samples)
+    num_consistent = sum(sample["keeps_its_characters"] for sample in samples)
+    assert f"{num_grammatical} are mostly grammatical, and {num_consistent} keep their characters" in CARD.read_text()
 
 
 @pytest.mark.parametrize(
