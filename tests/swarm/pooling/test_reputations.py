@@ -124,6 +124,28 @@ def test_established_keys_stay_in_use_when_all_scores_fall() -> None:
     assert count_used(rejections) >= 0.98 * len(rejections)
 
 
+@pytest.mark.parametrize(("num_guests", "num_gone"), [(1, 0), (5, 0), (4, 3), (8, 16)])
+def test_a_run_can_spend_its_budget_when_the_model_has_stopped_improving(num_guests: int, num_gone: int) -> None:
+    """Honest scores are then hardly above noise. Guests who have left earlier still have high reputations."""
+    run = ToyRun()
+    run.establish(range(num_guests + num_gone))
+    rejections: list[Rejection | None] = []
+    for _ in range(24):
+        batch = [run.submit(guest, -0.0001 * run.theta + 0.01 * run.draw_noise()) for guest in range(num_guests)]
+        rejections += run.close(batch, num_workers=num_guests).rejections
+    assert np.mean([run.get(guest).reputation for guest in range(num_guests)]) < reputations.MIN_REPUTATION
+    assert count_used(rejections) >= 0.9 * len(rejections)
+
+
+def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_in_its_batches() -> None:
+    run = ToyRun()
+    run.establish(range(2))
+    for _ in range(14):
+        run.close(run.submit_all([1]), num_workers=2)
+        run.close(run.submit_noise([0]), num_workers=2)
+    assert [run.get(guest).is_established for guest in range(2)] == [False, True]
+
+
 def test_keys_that_all_turn_hostile_together_lose_their_status() -> None:
     run = ToyRun()
     run.establish(ESTABLISHED)
@@ -142,7 +164,7 @@ def test_another_sealer_recovers_the_reputations_from_the_pools() -> None:
 def test_an_old_pool_does_not_restore_a_lost_status() -> None:
     run = ToyRun()
     run.establish([0])
-    run.close([run.submit(0, -run.train()) for _ in range(3)])
+    run.close([run.submit(0, -run.train()) for _ in range(4)])
     run.sealer.observe(*run.pools[-1], is_own=True)
     assert not run.get(0).is_established
 

@@ -99,8 +99,8 @@ REASONS = {
     ),
     "low reputation": Reason(
         "this node's recent updates do not lower the loss on the sealer's data",
-        "Train on the run's own dataset, and check your hardware with `spikemesh doctor`. A few good updates restore "
-        "this node's reputation.",
+        "If the run's validation loss has stopped falling, nothing is wrong with this node. Otherwise, train on the "
+        "run's own dataset, and run `spikemesh doctor`. A few good updates restore this node's reputation.",
     ),
     "new key limit": Reason(
         "this node is new, and new guests together get only a small share of each pool",

@@ -147,7 +147,7 @@ class Aggregator:
         reputations = self._reputations.copy()
 
         self._reject_copies(candidates, reputations)
-        slopes = self._score(_get_unrejected(candidates), theta, reputations)
+        slopes = self._score(_get_unrejected(candidates), theta, reputations, num_workers)
         reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
         norms = self._norms.extend(_reject_disreputable(_get_unrejected(candidates), reputations))
         if slopes is not None and norms.is_disputed:
@@ -202,7 +202,9 @@ class Aggregator:
             originals.append(fingerprint)
             candidate.fingerprint = fingerprint
 
-    def _score(self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations) -> Slopes | None:
+    def _score(
+        self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations, num_workers: int
+    ) -> Slopes | None:
         """Add the updates' scores to their signers' reputations. Return the gradient, unless no update is left."""
         if not candidates:
             return None
@@ -217,7 +219,7 @@ class Aggregator:
             if measurement.num_values < min_values:
                 candidate.rejection = Rejection.EMPTY
             reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
-        reputations.demote(candidate.key for candidate in candidates)
+        reputations.demote([candidate.key for candidate in candidates], num_workers)
         return slopes
 
     def _try_both_norms(

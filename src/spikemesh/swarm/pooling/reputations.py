@@ -24,10 +24,11 @@ MIN_REPUTATION = 0.5
 
 MAX_GAP_TO_PEERS = 2.0
 MIN_ESTABLISHED_REPUTATION = -1.0
-NUM_PEERS = 32
+MAX_PEERS = 32
 """All honest scores fall as the model improves, so an established key may fall below `MIN_REPUTATION` with its peers.
 
-Its peers are the established keys that were seen last. It must stay within that gap of them, and above that minimum.
+It must stay within that gap of them, and above that minimum. Its peers are the established keys that were seen last,
+itself included. There are only as many as active workers, because a guest who has left keeps an outdated reputation.
 """
 
 PROMOTION_REPUTATION = 1.5
@@ -131,18 +132,19 @@ class Reputations:
             )
         )
 
-    def demote(self, keys: Iterable[bytes]) -> None:
-        """Take the status from those of the `keys` whose reputation is too low. Add the batch's scores first."""
-        threshold = self._compute_demotion_threshold()
+    def demote(self, keys: Sequence[bytes], num_workers: int) -> None:
+        """Take the status from those of a batch's `keys` whose reputation is too low. Add their scores first."""
+        num_peers = min(max(num_workers, len(set(keys))), MAX_PEERS)
+        threshold = self._compute_demotion_threshold(num_peers)
         for guest in map(self.get, keys):
             if guest.is_established and guest.reputation < threshold:
                 self.demoted.add(guest.key)
                 self._store(msgspec.structs.replace(guest, is_established=False))
 
-    def _compute_demotion_threshold(self) -> float:
+    def _compute_demotion_threshold(self, num_peers: int) -> float:
         newest_first = (guest.reputation for guest in reversed(self.guests.values()) if guest.is_established)
-        ascending = sorted(itertools.islice(newest_first, NUM_PEERS))
-        if len(ascending) < MIN_ESTABLISHED_KEYS:
+        ascending = sorted(itertools.islice(newest_first, num_peers))
+        if not ascending:
             return MIN_REPUTATION
         # A third of the peers reach this reputation, so attackers can lower it only if they are the other two thirds.
         peers_reputation = ascending[2 * len(ascending) // 3]
