@@ -5,17 +5,17 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.errors import DataError, SpikemeshError
+from spikemesh.errors import DataError, SpikemeshError, StoreFull
 from spikemesh.lm import validation
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.metrics import list_metrics
-from spikemesh.utils.files import capacity
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.units import nats_to_bits
 from tests import hang
@@ -54,7 +54,7 @@ def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_
     assert last.bits_per_byte in [metric.value for metric in list_metrics(stats)]
 
 
-def test_scoring_needs_the_private_text_and_enough_memory(
+def test_scoring_needs_the_private_text_and_enough_disk_space(
     text: Path,  # noqa: F811
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -76,7 +76,6 @@ def test_scoring_needs_the_private_text_and_enough_memory(
     # The sealer survives only errors of this class.
     with pytest.raises(SpikemeshError):
         score(np.full_like(theta, np.inf), SILENT)
-    monkeypatch.setattr(validation, "SCORING_BYTES_PER_PARAMETER", 1 << 20)
-    monkeypatch.setattr(capacity, "available_memory_bytes", lambda: 1 << 20)
-    with pytest.raises(SpikemeshError, match="memory"):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=theta.nbytes))
+    with pytest.raises(StoreFull):
         score(theta, SILENT)

@@ -32,7 +32,6 @@ from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.sealer_plan import SealerPlan, count_needed_sealers, plan_sealer
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
-from spikemesh.lm.validation import SCORING_BYTES_PER_PARAMETER
 from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
 from spikemesh.run.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
@@ -150,7 +149,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
     scoring_bytes: int
-    """The additional memory that a sealer needs to score the validation set."""
+    """The additional disk space that a sealer needs to score the validation set."""
     join_bytes: int
     """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
     budget_bytes: int
@@ -262,7 +261,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         restore_bytes=restore_bytes,
         traffic_bytes=traffic_bytes,
         data_traffic_bytes=data_traffic_bytes,
-        scoring_bytes=SCORING_BYTES_PER_PARAMETER * footprint.num_parameters,
+        scoring_bytes=footprint.initial_bytes,
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         num_rounds=num_rounds,

@@ -59,7 +59,7 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
         upload_bytes_per_s: The least that it must upload.
         max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
-        host_bytes: Its main memory, without the GPU's libraries and without scoring the validation set.
+        host_bytes: Its main memory, without the GPU's libraries.
         scratch_bytes: The disk space that it needs besides that of any node which does not train.
     """
 

@@ -5,20 +5,14 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from spikemesh.errors import DataError
 from spikemesh.lm.dataset import read_run_dataset, read_validation_set
 from spikemesh.lm.loading import read_model_config
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.roles.scorer import Score
-from spikemesh.utils.coordinates import Vector, iter_tiles
-from spikemesh.utils.files.capacity import require_memory
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.progress import Progress
-
-SCORING_BYTES_PER_PARAMETER = 8
-"""Scoring briefly holds the weights twice in float32: as a vector, and in the file that the C runtime reads."""
 
 
 def load_validation_set(genesis: Genesis, folder: RunFolder) -> list[bytes]:
@@ -39,19 +33,10 @@ def make_scorer(genesis: Genesis, folder: RunFolder) -> Score:
 
     def score(weights: Vector, progress: Progress) -> float:
         from spikemesh.lm.inference import Runtime, score_documents
-        from spikemesh.lm.model import ModelWeights
+        from spikemesh.lm.model.runtime_file import map_flat_weights
 
         documents = load_validation_set(genesis, folder)
-        num_parameters = genesis.num_coordinates
-        require_memory(SCORING_BYTES_PER_PARAMETER * num_parameters, "scoring")
-        progress.begin("merging", num_parameters, "parameters")
-        theta = np.empty(num_parameters, np.float32)
-        for span in iter_tiles(num_parameters):
-            theta[span] = weights[span]
-            progress.advance(span.stop - span.start)
-        runtime = Runtime(ModelWeights.from_flat(read_model_config(genesis), theta))
-        del theta  # The runtime has its own copy.
-
+        runtime = Runtime(map_flat_weights(read_model_config(genesis), weights, folder.path, progress))
         progress.begin("scoring", sum(map(len, documents)))
         total = score_documents(runtime, documents, progress)
         return total.total_nats / total.num_bytes

@@ -6,6 +6,7 @@ import argparse
 import mmap
 import subprocess
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -23,11 +24,12 @@ from spikemesh.lm.layers.copy_head import CopyHead
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.lm.model.layout import EMBEDDING
 from spikemesh.lm.model.quantization import QuantizedTensor, WeightFormat
-from spikemesh.lm.model.runtime_file import build_runtime_file
+from spikemesh.lm.model.runtime_file import build_runtime_file, map_flat_weights
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_session_bytes
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import AdamW, TrainConfig, evaluate_loss
+from spikemesh.utils.progress import SILENT
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED, using
 from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES, make_constant_model
@@ -359,3 +361,20 @@ def test_runtime_runs_without_torch_and_tokenizers() -> None:
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr
+
+
+def test_a_flat_vector_runs_without_a_copy_in_memory(tmp_path: Path) -> None:
+    config = load_preset("tiny", {"model.d_model": 1024, "model.d_ff": 2560, "model.density": 1}).model
+    theta = np.random.default_rng(0).random(config.layout.num_parameters, np.float32) - np.float32(0.4)
+    tokens = [5, 6, 7, 5]
+    expected = Runtime(ModelWeights.from_flat(config, theta)).new_session().feed(tokens)
+
+    tracemalloc.start()
+    try:
+        runtime = Runtime(map_flat_weights(config, theta, tmp_path, SILENT))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < theta.nbytes / 4
+    assert np.isfinite(expected).all()
+    np.testing.assert_array_equal(runtime.new_session().feed(tokens), expected)

@@ -215,8 +215,8 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     on_cpu = format_bytes(size.train_bytes)
     following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
-    yield "  sealers", f"{format_bytes(plan.scoring_bytes)} more while they score the validation set"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
+    yield "  sealers", f"{format_bytes(plan.scoring_bytes)} more while they score the validation set"
     yield "  restore points", format_bytes(plan.restore_bytes)
     dataset = plan.scenario.dataset
     if dataset is not None:
@@ -253,9 +253,8 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "traffic per day", f"{down} down, and from {up} to {most_up} up, as far as its connection allows"
     yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in sealers.loads.items())
     yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
-    scoring = format_bytes(sealers.host_bytes + plan.scoring_bytes)
-    yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU, {scoring} while it scores the validation set"
-    disk = format_bytes(plan.follower_disk_bytes + sealers.scratch_bytes)
+    yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU"
+    disk = format_bytes(plan.follower_disk_bytes + plan.scoring_bytes + sealers.scratch_bytes)
     yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for pooling"
 
 
