@@ -12,7 +12,7 @@ NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh
 MYPY_SYSTEM := $(BIN)/mypy src/spikemesh/utils/system --follow-imports skip --no-warn-return-any --cache-dir build/mypy
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo installer wheel docs docs-serve test test-long test-busy test-avx512 check bench results fuzz soak clean
+.PHONY: install develop demo installer wheel docs docs-serve test test-long test-thorough test-busy test-avx512 check bench results fuzz soak clean
 
 install: $(VENV)/installed
 
@@ -74,6 +74,10 @@ test: develop
 # Uses one more process than cores, because many of them wait for the network.
 test-long: develop
 	$(BIN)/pytest -m long -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
+
+# Runs the tests that repeat random faults at their full size, which CI has no time for.
+test-thorough: develop
+	SPIKEMESH_THOROUGH=1 $(BIN)/pytest -n $(WORKERS) --dist worksteal $$(grep -rl IS_THOROUGH tests --include 'test_*.py') $(ARGS)
 
 # Runs the tests that use real time on one overloaded core, to show that none of them needs a fast machine.
 test-busy: develop

@@ -139,6 +139,7 @@ def test_merge_method_changes_three_source_files_and_appears_in_the_help(project
 def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
     options = ["--no-deps", "--no-index", "--no-build-isolation", "-C", f"build-dir={tmp_path / 'build'}"]
+    options += ["-C", "cmake.build-type=Debug", "-C", "cmake.define.CMAKE_CXX_FLAGS_DEBUG=-O0"]  # It compiles faster.
     for stale in (project.path / "src" / "spikemesh" / "kernels").glob("_native*"):
         stale.unlink()  # The wheel would include this file instead of the newly compiled one.
     subprocess.run([*pip, "wheel", project.path, *options, "-w", tmp_path], check=True, timeout=4 * HANG_S)

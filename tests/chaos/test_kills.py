@@ -1,4 +1,4 @@
-"""Kill training volunteers 200 times, while their disks fill up or turn read-only and their clocks jump.
+"""Kill training volunteers many times, while their disks fill up or turn read-only and their clocks jump.
 
 A kill happens at a random disk call, in the middle of a write, or shortly after a call. The founder seals every
 few updates, so kills also interrupt the signing and the adoption of manifests. At the end, all volunteers restart
@@ -27,6 +27,7 @@ from spikemesh.run.monitor.statistics import NodeStatistics
 from tests.chaos.fork_server import MOMENT, Launch, Signal
 from tests.hang import HANG_S, wait_until
 from tests.machine import faults_library, make_read_only, small_disk
+from tests.thorough import IS_THOROUGH
 from tests.volunteers.audit import audit
 from tests.volunteers.join import create_fake_run
 from tests.volunteers.processes import ControlledVolunteer
@@ -36,7 +37,7 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parent.parent.parent
 SEED = 5
 NUM_VOLUNTEERS = 5
-NUM_KILLS = 200
+NUM_KILLS = 200 if IS_THOROUGH else 70
 
 LAST_CALL = 500
 """The latest disk call at which a fault occurs. It is late enough for most processes to publish first."""

@@ -12,13 +12,15 @@ import pytest
 from tests.hang import HANG_S
 from tests.machine import faults_library
 from tests.swarm.store.conftest import folder  # noqa: F401  A RAM disk is enough, because the trace shows what was synced.
+from tests.thorough import IS_THOROUGH
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parent.parent.parent
+SEEDS = range(1, 11 if IS_THOROUGH else 4)
 
 
-@pytest.mark.parametrize(("seed", "num_cuts"), [(0, 8), *((seed, 20) for seed in range(1, 11))])
+@pytest.mark.parametrize(("seed", "num_cuts"), [(0, 8), *((seed, 20) for seed in SEEDS)])
 def test_power_cuts_lose_no_record_and_reuse_no_sequence_number(
     tmp_path: Path,
     folder: Path,  # noqa: F811

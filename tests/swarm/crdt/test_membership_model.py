@@ -9,10 +9,11 @@ import pytest
 from tests.swarm.crdt.model import NUM_HISTORIES, find_violation
 from tests.swarm.crdt.model.histories import run_history
 from tests.swarm.crdt.model.mutations import MUTATIONS
+from tests.thorough import IS_THOROUGH
 
 pytestmark = pytest.mark.long
 
-NUM_QUICK_HISTORIES = 250
+SEEDS = range(NUM_HISTORIES if IS_THOROUGH else 250)
 
 FAULTS = {
     "backup restored",
@@ -30,16 +31,9 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param(range(NUM_QUICK_HISTORIES), id="first"),
-        pytest.param(range(NUM_QUICK_HISTORIES, NUM_HISTORIES), id="remaining"),
-    ],
-)
-def test_random_histories_have_every_fault_and_break_no_invariant(seeds: range) -> None:
+def test_random_histories_have_every_fault_and_break_no_invariant() -> None:
     faults = Counter[str]()
-    for seed in seeds:
+    for seed in SEEDS:
         faults += run_history(seed)
     assert faults.keys() == FAULTS
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.support.sim import SCENARIOS, simulate
+from tests.thorough import IS_THOROUGH
 
 SINGLE_FAULT_SCENARIOS = [name for name in SCENARIOS if name != "chaos"]
 SHORT_SCENARIOS = [name for name in SINGLE_FAULT_SCENARIOS if name != "week-offline"]
 WEEK_S = 7 * 24 * 3600
+MANY_NODES = 60 if IS_THOROUGH else 32
+CHAOS_NODES = 1000 if IS_THOROUGH else 200
 
 
 def test_every_reported_failure_has_a_scenario() -> None:
@@ -24,7 +27,7 @@ def test_every_reported_failure_has_a_scenario() -> None:
     }
 
 
-@pytest.mark.parametrize(("seed", "max_nodes"), [(1, 16), pytest.param(2, 60, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "max_nodes"), [(1, 16), pytest.param(2, MANY_NODES, marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", [*SHORT_SCENARIOS, pytest.param("week-offline", marks=pytest.mark.long)])
 def test_scenario_passes(name: str, seed: int, max_nodes: int) -> None:
     """The scenario itself checks that all nodes converge and that no acknowledged record is lost."""
@@ -34,10 +37,10 @@ def test_scenario_passes(name: str, seed: int, max_nodes: int) -> None:
 
 
 @pytest.mark.long
-def test_a_thousand_nodes_converge_under_chaos() -> None:
+def test_a_large_swarm_converges_under_chaos() -> None:
     """The faults are 30% loss, 30% duplication, reordering, two partitions and 10% churn."""
-    outcome = simulate("chaos", seed=1)
-    assert outcome.num_nodes == 1000
-    assert outcome.num_crashes == 100
+    outcome = simulate("chaos", num_nodes=CHAOS_NODES, seed=1)
+    assert outcome.num_nodes == CHAOS_NODES
+    assert outcome.num_crashes == CHAOS_NODES // 10
     assert outcome.num_lost_messages > 0.3 * outcome.num_requests
-    assert outcome.num_acknowledged == 10
+    assert outcome.num_acknowledged == 2 * max(3, CHAOS_NODES // 200)

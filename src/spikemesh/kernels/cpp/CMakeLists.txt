@@ -2,7 +2,7 @@
 
 # Exact sums require every operation to be rounded as written. -ffp-contract=off stops the compiler from fusing
 # a multiplication and an addition. The few sources that allow fusing are listed below.
-set(STRICT -O3 -ffp-contract=off -fno-math-errno -fno-trapping-math -Wno-psabi)
+set(STRICT $<$<NOT:$<CONFIG:Debug>>:-O3> -ffp-contract=off -fno-math-errno -fno-trapping-math -Wno-psabi)
 
 # These sources are compiled once per instruction set, into the namespace given by the macro ISA.
 set(PER_INSTRUCTION_SET
