@@ -15,7 +15,7 @@ Braces expand as in a shell, and `*` matches any text. Options follow after semi
 If the figure is a whole cell of a table, the comment fills the rest of the row, with one result per cell. One further
 cell gets their target, and keeps its sign:
 
-    | Lost updates | <!--soak.seed{1,2}:lost-->0 | 0 | ≤ 0 |
+    | Findings | <!--fuzz.{delta,record}:findings-->0 | 0 | ≤ 0 |
 
 Write comments without spaces, so that they do not count as words, and never at the start of a line, where they would
 turn off Markdown.
