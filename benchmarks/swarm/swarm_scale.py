@@ -6,7 +6,7 @@ few gossip periods. Then eight nodes publish, each at a random time within one p
 
 Payload is signed records and deltas. Control traffic is all other bytes of requests and replies. Nodes share one
 copy of the history in memory, but each verifies, accumulates and stores new records on its own. The benchmark takes
-about ten minutes on one core.
+up to 45 minutes on one core.
 """
 
 from __future__ import annotations
