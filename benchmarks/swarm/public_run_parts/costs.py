@@ -199,8 +199,9 @@ class Sealer:
 
     def close(self, batch: list[Submitted], work: str = "closing") -> ClosedBatch:
         theta = self.ledger.materialize(self.ledger.replica.accumulator)
+        workers = [guest.to_bytes(32) for guest in range(NUM_GUESTS)]
         with self._count_time(work):
-            closed = self._aggregator.close_batch(batch, theta, num_workers=NUM_GUESTS, now_s=0.0, max_tokens=None)
+            closed = self._aggregator.close_batch(batch, theta, active_workers=workers, now_s=0.0, max_tokens=None)
         assert not any(closed.rejections), "a rejected update would cost less"
         return closed
 

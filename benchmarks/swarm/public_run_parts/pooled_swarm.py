@@ -189,7 +189,7 @@ class PooledSwarm:
         closed = sealer.aggregator.close_batch(
             sealer.batch,
             self.theta,
-            num_workers=self._records.count_active_workers(),
+            active_workers=self._records.active_workers,
             now_s=self._clock.time * self._timing.step_s,
             max_tokens=self._config.budget_tokens - self._records.num_tokens,
         )

@@ -120,9 +120,8 @@ def test_active_workers_include_the_guests_of_all_sealers_and_forget_those_who_h
     for _ in range(3):
         records = pool(records, FOUNDER, [GUESTS[:60]])
         records = pool(records, ADA, [[make_entry(key, 1, 6) for key in GUESTS[60:100]]])
-    assert records.count_active_workers() == records.count_active_workers([GUS]) == 100
-    assert records.count_active_workers([BO]) == 101
-    assert pool(records, FOUNDER, [[GUS, HAL]] * 16).count_active_workers() == 2
+    assert len(records.active_workers) == 100
+    assert pool(records, FOUNDER, [[GUS, HAL]] * 16).active_workers == {GUS, HAL}
 
 
 # --- Moderation

@@ -247,7 +247,7 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
         batch = run.submit_all(range(num_guests))
         tracemalloc.start()
         try:
-            closed = sealer.close_batch(batch, run.theta, num_workers=1, now_s=0, max_tokens=None)
+            closed = sealer.close_batch(batch, run.theta, active_workers=(), now_s=0, max_tokens=None)
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:

@@ -126,14 +126,21 @@ def test_established_keys_stay_in_use_when_all_scores_fall() -> None:
 
 @pytest.mark.parametrize(("num_guests", "num_gone"), [(1, 0), (5, 0), (4, 3), (8, 16)])
 def test_a_run_can_spend_its_budget_when_the_model_has_stopped_improving(num_guests: int, num_gone: int) -> None:
-    """Honest scores are then hardly above noise. Guests who have left earlier still have high reputations."""
+    """Honest scores are then hardly above noise. Guests who have left earlier still have high reputations.
+
+    Neither members nor new keys, which cost nothing, may make a sealer compare with those.
+    """
     run = ToyRun()
+    guests = range(num_guests)
     run.establish(range(num_guests + num_gone))
+    run.establish(guests)
+    run.establish(guests)
     rejections: list[Rejection | None] = []
     for _ in range(24):
-        batch = [run.submit(guest, -0.0001 * run.theta + 0.01 * run.draw_noise()) for guest in range(num_guests)]
-        rejections += run.close(batch, num_workers=num_guests).rejections
-    assert np.mean([run.get(guest).reputation for guest in range(num_guests)]) < reputations.MIN_REPUTATION
+        batch = [run.submit(guest, -0.0001 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
+        batch += run.submit_noise(range(100, 104))
+        rejections += run.close(batch, num_workers=32).rejections[:num_guests]
+    assert np.mean([run.get(guest).reputation for guest in guests]) < reputations.MIN_REPUTATION
     assert count_used(rejections) >= 0.9 * len(rejections)
 
 

@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from spikemesh.swarm.codec import TOP_K, WEIGHT_ONE, Rejection, compress, encode_delta, open_delta
 from spikemesh.swarm.crdt import PoolEntry, Update
+from spikemesh.swarm.crdt.credit import find_active_workers
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.utils.coordinates import Vector
@@ -122,10 +123,17 @@ class ToyRun:
         max_tokens: int | None = None,
         after_s: float = ROUND_S,
     ) -> ClosedBatch:
-        """Have a sealer close `batch`, and publish its pool. Only that sealer observes the pool."""
+        """Have a sealer close `batch`, and publish its pool. Only that sealer observes the pool.
+
+        If the pools show fewer than `num_workers` active guests, members make up the difference.
+        """
         sealer = sealer or self.sealer
         self.now_s += after_s
-        closed = sealer.close_batch(batch, self.theta, num_workers=num_workers, now_s=self.now_s, max_tokens=max_tokens)
+        guests = find_active_workers(pool.update for pool in reversed(self.pools))
+        members = {b"member %d" % index for index in range(num_workers - len(guests))}
+        closed = sealer.close_batch(
+            batch, self.theta, active_workers=guests | members, now_s=self.now_s, max_tokens=max_tokens
+        )
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
             signer = make_key(id(sealer))

@@ -258,10 +258,6 @@ class RecordSet:
         """The members and guests who have trained the newest updates. This needs no clock."""
         return find_active_workers(record.body for record in self.iter_newest(MAX_ACTIVE_UPDATES))
 
-    def count_active_workers(self, including: Iterable[bytes] = ()) -> int:
-        """Return the number of `active_workers`, together with the keys `including`, such as those of a batch."""
-        return len(self.active_workers.union(including))
-
     @cached_property
     def num_tokens(self) -> int:
         """The run's progress: the number of tokens in the visible updates whose share is not 0."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -127,7 +127,13 @@ class Aggregator:
         return self._reputations.guests
 
     def close_batch(
-        self, batch: Sequence[Submitted], theta: Vector, *, num_workers: int, now_s: float, max_tokens: int | None
+        self,
+        batch: Sequence[Submitted],
+        theta: Vector,
+        *,
+        active_workers: Collection[bytes],
+        now_s: float,
+        max_tokens: int | None,
     ) -> ClosedBatch:
         """Screen, clip, weight and add up `batch`, and compress the sum.
 
@@ -136,7 +142,7 @@ class Aggregator:
         Args:
             batch: The updates in the order of their arrival.
             theta: The merged weights [A].
-            num_workers: The number of active workers that the run's records show.
+            active_workers: The keys of the members and guests in the run's newest updates.
             now_s: A monotonic time, which limits how fast keys become established.
             max_tokens: What is left of the run's budget, or None if it has none. As among members, the update that
                 reaches the budget is the last one that is used.
@@ -145,9 +151,10 @@ class Aggregator:
             return ClosedBatch(entries=(), delta=b"", loss_change=None, rejections=(Rejection.FINISHED,) * len(batch))
         candidates = [_Candidate(*submitted) for submitted in batch]
         reputations = self._reputations.copy()
+        num_workers = len(active_workers)
 
         self._reject_copies(candidates, reputations)
-        slopes = self._score(_get_unrejected(candidates), theta, reputations, num_workers)
+        slopes = self._score(_get_unrejected(candidates), theta, reputations, active_workers)
         reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
         norms = self._norms.extend(_reject_disreputable(_get_unrejected(candidates), reputations))
         if slopes is not None and norms.is_disputed:
@@ -203,7 +210,11 @@ class Aggregator:
             candidate.fingerprint = fingerprint
 
     def _score(
-        self, candidates: Sequence[_Candidate], theta: Vector, reputations: Reputations, num_workers: int
+        self,
+        candidates: Sequence[_Candidate],
+        theta: Vector,
+        reputations: Reputations,
+        active_workers: Collection[bytes],
     ) -> Slopes | None:
         """Add the updates' scores to their signers' reputations. Return the gradient, unless no update is left."""
         if not candidates:
@@ -219,7 +230,7 @@ class Aggregator:
             if measurement.num_values < min_values:
                 candidate.rejection = Rejection.EMPTY
             reputations.add_score(candidate.update, 0.0 if candidate.rejection else measurement.score)
-        reputations.demote([candidate.key for candidate in candidates], num_workers)
+        reputations.demote([candidate.key for candidate in candidates], active_workers)
         return slopes
 
     def _try_both_norms(

@@ -6,7 +6,6 @@ per hour. See docs/design/pooling.md for the reason for each rule.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -24,11 +23,10 @@ MIN_REPUTATION = 0.5
 
 MAX_GAP_TO_PEERS = 2.0
 MIN_ESTABLISHED_REPUTATION = -1.0
-MAX_PEERS = 32
 """All honest scores fall as the model improves, so an established key may fall below `MIN_REPUTATION` with its peers.
 
-It must stay within that gap of them, and above that minimum. Its peers are the established keys that were seen last,
-itself included. There are only as many as active workers, because a guest who has left keeps an outdated reputation.
+It must stay within that gap of them, and above that minimum. Its peers are the established keys among the active
+workers. Other keys do not count, because a guest who has left keeps an outdated reputation.
 """
 
 PROMOTION_REPUTATION = 1.5
@@ -132,20 +130,18 @@ class Reputations:
             )
         )
 
-    def demote(self, keys: Sequence[bytes], num_workers: int) -> None:
+    def demote(self, keys: Iterable[bytes], active_workers: Iterable[bytes]) -> None:
         """Take the status from those of a batch's `keys` whose reputation is too low. Add their scores first."""
-        num_peers = min(max(num_workers, len(set(keys))), MAX_PEERS)
-        threshold = self._compute_demotion_threshold(num_peers)
+        threshold = self._compute_demotion_threshold(active_workers)
         for guest in map(self.get, keys):
             if guest.is_established and guest.reputation < threshold:
                 self.demoted.add(guest.key)
                 self._store(msgspec.structs.replace(guest, is_established=False))
 
-    def _compute_demotion_threshold(self, num_peers: int) -> float:
-        newest_first = (guest.reputation for guest in reversed(self.guests.values()) if guest.is_established)
-        ascending = sorted(itertools.islice(newest_first, num_peers))
+    def _compute_demotion_threshold(self, active_workers: Iterable[bytes]) -> float:
+        ascending = sorted(guest.reputation for guest in map(self.get, active_workers) if guest.is_established)
         if not ascending:
-            return MIN_REPUTATION
+            return MIN_ESTABLISHED_REPUTATION
         # A third of the peers reach this reputation, so attackers can lower it only if they are the other two thirds.
         peers_reputation = ascending[2 * len(ascending) // 3]
         return max(MIN_ESTABLISHED_REPUTATION, min(peers_reputation - MAX_GAP_TO_PEERS, MIN_REPUTATION))

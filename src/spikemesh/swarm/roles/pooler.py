@@ -345,7 +345,7 @@ class _Screening:
         return self.aggregator.close_batch(
             [Submitted(queued.update, partial(self._open_queued, queued)) for queued in batch],
             self._ledger.materialize(replica.accumulator),
-            num_workers=records.count_active_workers(),
+            active_workers=records.active_workers,
             now_s=now_s,
             max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
         )
