@@ -15,7 +15,11 @@ from spikemesh.utils.units import format_tokens
 
 DATA_GB = 1000
 SCENARIO = Scenario(
-    num_workers=200, mbit=50, dataset=estimate_plain_dataset(DATA_GB * 10**9), keep_gb=NodeConfig().keep_gb
+    num_workers=200,
+    mbit=50,
+    dataset=estimate_plain_dataset(DATA_GB * 10**9),
+    keep_gb=NodeConfig().keep_gb,
+    restore_gb=NodeConfig().restore_gb,
 )
 
 COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {

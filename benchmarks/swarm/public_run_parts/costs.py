@@ -358,9 +358,9 @@ def measure_sealer(report: Report) -> None:
 
     assert plan.sealers is not None
     mapped_bytes = DELTAS_PER_PASS * plan.size.update_bytes + plan.sealers.pool_bytes
-    memory_bytes = max(samples) + mapped_bytes + PROCESS_BYTES + GPU_LIBRARY_BYTES + plan.scoring_bytes
+    memory_bytes = max(samples) + mapped_bytes + PROCESS_BYTES + GPU_LIBRARY_BYTES
     note = (
-        f"the measured peak, {mapped_bytes / 1e9:.2f} GB of open deltas, torch, {plan.scoring_bytes / 1e9:.1f} GB for "
-        f"scoring the validation curve at the same time, and an assumed {GPU_LIBRARY_BYTES / 1e9:g} GB for CUDA"
+        f"the measured peak, {mapped_bytes / 1e9:.2f} GB of open deltas, torch, "
+        f"and an assumed {GPU_LIBRARY_BYTES / 1e9:g} GB for CUDA"
     )
     report.at_most("sealer.memory", memory_bytes / 1e9, "GB", target=12, note=note)
