@@ -37,7 +37,9 @@ def main() -> None:
     parser.add_argument("--url", default="http://127.0.0.1:8470", help="default: %(default)s")
     url = parser.parse_args().url
     with launch_chromium() as browser:
-        page = browser.new_page(viewport={"width": 1200, "height": 800}, device_scale_factor=SCALE, color_scheme="dark")
+        page = browser.new_page(
+            viewport={"width": 1200, "height": 800}, device_scale_factor=SCALE, color_scheme="dark", bypass_csp=True
+        )
         while read_progress(url) < MIN_PROGRESS:
             time.sleep(1)
         page.goto(url)
