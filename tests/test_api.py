@@ -43,6 +43,7 @@ def have_converged(stats: list[Any]) -> bool:
     return done and len({s.digest for s in stats}) == 1 and not any(s.is_about_to_average for s in stats)
 
 
+@pytest.mark.long
 def test_three_nodes_train_one_model(tmp_path: Path) -> None:
     """Each node joins through the one before it. The second runs in another process."""
     folders = [tmp_path / str(number) for number in range(3)]

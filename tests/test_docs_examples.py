@@ -101,6 +101,7 @@ def test_wrong_commands_are_found(command: str, problem: str) -> None:
     assert problem in found
 
 
+@pytest.mark.long
 def test_python_guide_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     # doctest would read a closing code fence as expected output.

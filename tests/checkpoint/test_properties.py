@@ -53,6 +53,7 @@ def check_order(case: Case, order: Sequence[int]) -> None:
         assert run_merge(lambda: workspace.merge_all(num_threads=1)) == expected
 
 
+@pytest.mark.long
 @given(cases(max_inputs=3), st.data())
 def test_merge_ignores_duplicates(case: Case, data: st.DataObject) -> None:
     """Duplicates include renamed copies, and the same tensors in a PyTorch file or in shards."""
@@ -76,6 +77,7 @@ COPIES: dict[str, Callable[[Workspace, int], Path]] = {
 }
 
 
+@pytest.mark.long
 @given(cases(min_inputs=3, huge=False), st.data())
 def test_merge_is_grouping_independent(case: Case, data: st.DataObject) -> None:
     """A tree of weighted merges equals the flat merge of its source checkpoints."""

@@ -67,6 +67,7 @@ def compute_expected(case: Case) -> dict[str, list[Fraction]]:
     return output
 
 
+@pytest.mark.long
 @settings(max_examples=120)
 @given(cases())
 def test_merge_is_exact_and_rounded_once(case: Case) -> None:

@@ -48,6 +48,7 @@ def data(tmp_path: Path) -> Path:
     return write_files(tmp_path / "data", {"a.jsonl": to_json_lines(ROWS)})
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_pieces")
 def test_each_epoch_reads_nearly_everything_once_in_a_new_order(data: Path, tmp_path: Path) -> None:
     stream = open_stream(open_cache(data, tmp_path / "cache"))

@@ -27,6 +27,7 @@ def assert_same_ids(tokenizer: Tokenizer, text: str) -> None:
     assert theirs.decode(ids) == text
 
 
+@pytest.mark.long
 @settings(max_examples=150)
 @given(st.data(), valid_texts)
 def test_ids_equal_those_of_the_library(data: st.DataObject, text: str) -> None:

@@ -30,6 +30,7 @@ def test_rounding_stays_well_within_the_limits(preset: str, monkeypatch: pytest.
     assert abs(result.loss_difference_bpb) < MAX_LOSS_DIFFERENCE_BPB / 2
 
 
+@pytest.mark.long
 def test_step_uses_the_given_plan_and_a_small_model(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
     compute_gradients = agreement._compute_gradients

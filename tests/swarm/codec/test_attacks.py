@@ -226,6 +226,7 @@ def test_truncated_data_is_rejected(name: str) -> None:
         assert not is_accepted(reencode, valid[:length])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FORMAT_NAMES)
 def test_flipped_bits(name: str) -> None:
     """Signatures and checksums detect every bit flip. Other formats may decode to a different value."""

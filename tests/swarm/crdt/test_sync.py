@@ -207,6 +207,7 @@ PREFIXES = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(PREFIXES, PREFIXES, st.sampled_from([0, MAX_LISTED_IDS]), st.sampled_from([0, MAX_RECORDS]))
 def test_response_to_a_hostile_message_is_within_the_limits(
     differing: list[str], listed: list[str], num_unknown: int, num_wanted: int

@@ -198,6 +198,7 @@ def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) 
     run_attack(scenario, backend, role)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", NON_MEMBERS)
 def test_a5_many_keys_dilute_no_more_than_a_few_workers(backend: Backend, role: str, tmp_path: Path) -> None:
     """Each of 200 keys sends a helpful update. Three other members train meanwhile."""

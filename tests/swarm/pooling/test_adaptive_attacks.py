@@ -27,6 +27,7 @@ def measure_gain(num_honest: int, num_attackers: int, scale: float) -> tuple[flo
     return start - get_loss(run), num_used
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("num_honest", "num_attackers"), [(1, 1), (8, 8)])
 def test_keys_with_tiny_updates_cannot_have_the_others_clipped(num_honest: int, num_attackers: int) -> None:
     gain, num_used = measure_gain(num_honest, num_attackers, scale=0.001)

@@ -253,5 +253,6 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
         finally:
             tracemalloc.stop()
 
+    measure_peak_bytes(1, 1)  # The first batch of a process also allocates the modules that NumPy imports lazily.
     # One more dense vector would take 2 MB, and keeping the unpacked updates 1.6 MB.
     assert measure_peak_bytes(8, 16) < measure_peak_bytes(2, 8) + 500_000

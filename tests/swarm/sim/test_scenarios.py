@@ -27,8 +27,13 @@ def test_every_reported_failure_has_a_scenario() -> None:
     }
 
 
+def mark_if_slow(name: str) -> object:
+    is_slow = name in ("week-offline", "split-brain", "all-peers-leave-during-join", "flapping-peer")
+    return pytest.param(name, marks=[pytest.mark.long] if is_slow else [])
+
+
 @pytest.mark.parametrize(("seed", "max_nodes"), [(1, 16), pytest.param(2, MANY_NODES, marks=pytest.mark.long)])
-@pytest.mark.parametrize("name", [*SHORT_SCENARIOS, pytest.param("week-offline", marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", [mark_if_slow(name) for name in (*SHORT_SCENARIOS, "week-offline")])
 def test_scenario_passes(name: str, seed: int, max_nodes: int) -> None:
     """The scenario itself checks that all nodes converge and that no acknowledged record is lost."""
     outcome = simulate(name, num_nodes=min(max_nodes, SCENARIOS[name].num_nodes), seed=seed)
