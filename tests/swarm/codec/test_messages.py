@@ -17,9 +17,12 @@ from spikemesh.swarm.codec import (
     GetBlob,
     Hello,
     Message,
+    Outcome,
     PartHashes,
     PeerInfo,
+    Receipt,
     Refusal,
+    Rejection,
     Ticket,
     Welcome,
     decode_message,
@@ -215,3 +218,10 @@ def test_extra_ticket_elements_are_ignored() -> None:
     payload = msgspec.msgpack.encode([RUN_ID, [[AUTHOR, [], None]], [], None, "", {"more": b"x"}])
     text = base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
     assert decode_ticket(PREFIX + text) == Ticket(RUN_ID, (PeerInfo(id=AUTHOR),))
+
+
+@given(st.text().filter(lambda text: text not in set(Rejection)))
+def test_unknown_rejection_keeps_the_receipt_but_not_the_sealers_text(reason: str) -> None:
+    sent = Receipt(seq=3, state="queued", retry_s=1.0, outcomes=(Outcome(1, reason), Outcome(2, None)))
+    received = decode_message(encode_message(sent))
+    assert received.outcomes == (Outcome(1, Rejection.OTHER), Outcome(2, None))

@@ -177,6 +177,13 @@ class Rejection(StrEnum):
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
     WITHHELD = "withheld"
     """The whole pool was not published, because it would have raised the loss or the sealer could not check it."""
+    OTHER = "other"
+    """The sealer has given a reason that this version does not know."""
+
+    @classmethod
+    def _missing_(cls, value: object) -> Rejection:
+        """Let later versions add reasons. An invalid receipt would make the guest give up on its sealer."""
+        return cls.OTHER
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):

@@ -99,7 +99,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
     yield "receipt", receipt | {"state": "maybe"}
     for retry_s in (-1.0, 1e9, float("nan")):
         yield "receipt", receipt | {"retry_s": retry_s}
-    yield "receipt", receipt | {"outcomes": [[1, "some text"]]}
+    yield "receipt", receipt | {"outcomes": [[1, 7]]}
     yield "receipt", receipt | {"outcomes": [[1, None]] * 17}
     yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
     yield "refusal", {"reason": "x" * 33, "text": ""}

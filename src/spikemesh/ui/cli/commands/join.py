@@ -198,7 +198,7 @@ def join(
             NODE,
             "Disk budget for weight updates, in GB. Training pauses if it fills up while all sealers are offline. "
             "It also limits how far a rollback from this node can reach. Default: 4, and 16 for the node that created "
-            "the run.",
+            "the run. A large model raises it to the size of 16 dense updates.",
             min=0,
             max=MAX_KEEP_GB,
         ),
