@@ -4,11 +4,10 @@ The benchmark has three parts, and saves each as its own result file:
 
     speed       The time of a matrix product, of a training step and of generation, on one core. 3 minutes.
     device      GPU memory at 8 x 512 tokens, from counting live tensors on the `meta` device. 3 minutes.
-    swarm       Two volunteers, one of them killed, and a late peer that does not train. 45 minutes of training.
+    swarm       Two volunteers, one of them killed, and a late peer that does not train. About 40 minutes.
 
 `swarm` needs 20 GB of memory, 25 GB of disk and the Debian package `anarchism`. No part runs on a GPU: use
-`spikemesh doctor --bench` for that. With `--preset` and `--minutes`, a smaller model can check that the benchmark
-works.
+`spikemesh doctor --bench` for that. With `--preset`, a smaller model can check that the benchmark works.
 `ten_billion` measures the memory, the folder and the model files of one volunteer.
 """
 
@@ -46,7 +45,7 @@ def run_swarm(report: Report, preset: str) -> None:
     check_space(Path(tempfile.gettempdir()), needed_bytes)
     root = Path(tempfile.mkdtemp(prefix="billion-"))
     print(f"working in {root}, which is kept if the benchmark fails", file=sys.stderr)
-    measure_swarm(report, root, preset, 60 * report.arguments.minutes)
+    measure_swarm(report, root, preset, report.arguments.rounds)
     shutil.rmtree(root)
 
 
@@ -54,7 +53,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", choices=PARTS, help="run only this part")
     parser.add_argument("--preset", default="1b", help="default: 1b")
-    parser.add_argument("--minutes", type=float, default=45, help="how long the swarm trains")
+    parser.add_argument("--rounds", type=int, default=6, help="the swarm's budget, per volunteer (default: 6)")
     only = parser.parse_known_args()[0].part
     code = 0
     for part in (only,) if only else PARTS:

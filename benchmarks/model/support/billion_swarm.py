@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import shutil
 import time
 from pathlib import Path
 
@@ -29,26 +27,12 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.units import nats_to_bits
 
 SWARM_TRAIN = {"train.batch_size": 2, "train.inner_steps": 30, "train.warmup_steps": 30}
-"""Short rounds of small batches, because one CPU core reads only about 1 MB in 45 minutes."""
+"""Short rounds of small batches, because one CPU core trains on only about 100 tokens per second."""
 HELD_OUT_BYTES = 16_000
 KILL_AT = 0.4
 """When one volunteer is killed, as a fraction of the rounds."""
 LATE_JOIN_AT = 0.7
 """When the late peer joins, as a fraction of the rounds."""
-
-
-def estimate_rounds(root: Path, preset: str, duration_s: float) -> int:
-    """Return how many rounds fit in `duration_s`, from timing the second round of a throwaway run of two volunteers."""
-    volunteers = start_volunteers(root / "trial", preset, 1000)
-    with LocalSwarm(volunteers):
-        times = []
-        for number in (1, 2):
-            wait_until(volunteers, lambda number=number: count_rounds(volunteers[0]) >= number)
-            times.append(time.monotonic())
-        for volunteer in volunteers:
-            volunteer.kill()
-    shutil.rmtree(root / "trial")
-    return max(5, math.floor(duration_s / (times[1] - times[0])) - 1)  # The restart takes about one round.
 
 
 def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProcess]:
@@ -67,8 +51,7 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProce
     return [first, second]
 
 
-def measure_swarm(report: Report, root: Path, preset: str, duration_s: float) -> None:
-    num_rounds = estimate_rounds(root, preset, duration_s)
+def measure_swarm(report: Report, root: Path, preset: str, num_rounds: int) -> None:
     first, second = start_volunteers(root, preset, num_rounds)
     late = NodeProcess(RunFolder(root / "late"), [*LOCAL, "--no-train"])
     start_s = time.monotonic()
