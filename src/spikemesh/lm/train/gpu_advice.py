@@ -18,7 +18,7 @@ from spikemesh.utils.system.install import choose_cuda_build, find_card, format_
 CPU_SLOWDOWN = 170
 PLAIN_SLOWDOWN = 5
 NO_TRITON_SLOWDOWN = 8
-"""A step of `1b` on two CPU cores (measured by the benchmark `billion`), with the plain layers, and without Triton at
+"""A step of `1b` on one CPU core (measured by the benchmark `billion`), with the plain layers, and without Triton at
 all (both estimated by `gpu_step`), relative to the estimate for a T4 with the fused kernels."""
 
 MIN_TRITON_CAPABILITY = (7, 0)
@@ -55,7 +55,7 @@ def explain_unused_card() -> Notice | None:
         command = read_install_command() or f"pip install {' '.join(format_torch_arguments(build))}"
         hint = f"Stop any running node, and run: {command}"
     text = (
-        f"cannot use the {card.name}, because {cause}. For the 1b preset, two CPU cores are an estimated "
+        f"cannot use the {card.name}, because {cause}. For the 1b preset, one CPU core is an estimated "
         f"{CPU_SLOWDOWN} times slower than a T4 card"
     )
     return Notice.warning(Code.GPU_UNUSED, text, hint=hint, card=card.name, reason=cause)
