@@ -77,7 +77,8 @@ def measure_format(report: Report, name: str) -> int:
         print(outcome.log[-8000:], file=sys.stderr)
     report.record("inputs", outcome.num_inputs, "inputs", note=f"{name}, at most {MAX_INPUT_BYTES} bytes each")
     report.record("valid", outcome.num_valid / outcome.num_inputs, "fraction", note=f"{name}, accepted by the decoder")
-    report.record("coverage", outcome.num_edges, "edges", note=f"{name}, control flow of Python code")
+    # Without any coverage, the fuzzer only mutates its seeds at random, and still reports no finding.
+    report.at_least("coverage", outcome.num_edges, "edges", target=1, note=f"{name}, control flow of Python code")
     note = name if outcome.finding is None else str(outcome.finding.relative_to(ROOT))
     report.at_most("findings", outcome.finding is not None, "inputs", target=0, note=note)
     return report.finish(name)

@@ -9,7 +9,10 @@ from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import moderation
+from spikemesh.swarm.crdt.curve import CurvePoint
 from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.manifest import ShareRange
+from spikemesh.swarm.crdt.roster import Budget
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
 from tests.support.sim.fixtures import (
@@ -58,7 +61,8 @@ def make_deltas() -> list[bytes]:
 
 
 def make_records() -> list[bytes]:
-    return [record.wire[SIGNATURE_BYTES:] for record in RECORDS[:3]]
+    with_vector, _ = make_update(3, 1, clock=RUN.next_clock, version_vector=RUN.make_version_vector(peer_id(3)))
+    return [record.wire[SIGNATURE_BYTES:] for record in (*RECORDS[:3], with_vector)]
 
 
 def make_decisions() -> list[bytes]:
@@ -69,7 +73,9 @@ def make_decisions() -> list[bytes]:
         moderation.BanInvite("default", retract=True),
         moderation.Rollback(HISTORY[1].id),
     ]
-    return [encode(moderation.decide(RUN, action).decision.body) for action in actions]
+    bodies = [moderation.decide(RUN, action).decision.body for action in actions]
+    bodies.append(replace(bodies[0], budget=Budget(1, 10**9)))
+    return [encode(body) for body in bodies]
 
 
 def make_rosters() -> list[bytes]:
@@ -81,7 +87,10 @@ def make_manifests() -> list[bytes]:
     sealed = moderation.seal(RUN, peer_id(1)).body
     removals = (crdt.Removal(0, 1, "retracted"), crdt.Removal(1, 2, "rolled back"))
     moderated = replace(sealed, reset=crdt.ResetRef(1, 2, RUN_ID), rollback_id=1 << 40, removals=removals)
-    return [encode(body) for body in (INITIAL.manifest.body, sealed, moderated)]
+    averaged = replace(sealed, shares=(ShareRange(0, bytes([96])),))
+    point = CurvePoint(num_tokens=1, loss_nats=1.5, digest=RUN_ID, signer=peer_id(1), signature=bytes(SIGNATURE_BYTES))
+    scored = replace(sealed, curve=(point, replace(point, num_tokens=2)))
+    return [encode(body) for body in (INITIAL.manifest.body, sealed, moderated, averaged, scored)]
 
 
 def make_pages() -> list[bytes]:
@@ -123,7 +132,8 @@ def make_tickets() -> list[bytes]:
 def make_geneses() -> list[bytes]:
     tensors = TensorSpec("a", (4, 5), 7, True), TensorSpec("b", (), 1, False)
     configured = replace(GENESIS, model={"n": 3, "f": "lif"}, train={"lr": 0.1}, outer={"on": True}, tensors=tensors)
-    return [codec.encode_genesis(genesis) for genesis in (GENESIS, configured)]
+    public = replace(GENESIS, is_public=True, dataset=b"listing", budget_tokens=10**9, round_tokens=1000)
+    return [codec.encode_genesis(genesis) for genesis in (GENESIS, configured, public)]
 
 
 def make_tensor_files() -> list[bytes]:

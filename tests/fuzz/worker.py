@@ -7,6 +7,7 @@ import resource
 import sys
 from collections import deque
 from contextlib import suppress
+from importlib.machinery import PathFinder
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -28,6 +29,9 @@ The limit is renewed because atheris leaks the result of every comparison of Num
 
 
 def load_targets() -> dict[str, Target]:
+    # An editable install wraps each module's loader, which atheris then silently fails to instrument. So the standard
+    # finder goes first, and leaves only the compiled module to that of the install.
+    sys.meta_path.insert(0, PathFinder)
     with atheris.instrument_imports(include=["spikemesh", "tests.support.reference_kernels"]):
         for name in INSTRUMENTED:
             importlib.import_module(name)
