@@ -21,6 +21,7 @@ import spikemesh
 from spikemesh.lm.data import DocumentStream, formats
 from spikemesh.lm.evaluation import Evaluation
 from spikemesh.lm.inference import Runtime, score_documents
+from spikemesh.lm.inference.runtime import Session
 from spikemesh.lm.loading import load_model_file, read_model
 from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
@@ -114,19 +115,28 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
 @pytest.mark.long
 def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("TEXT_SEGMENT_BYTES", "MAX_LINE_REST_BYTES", "READ_BYTES"):
-        monkeypatch.setattr(formats, name, 256)
+        monkeypatch.setattr(formats, name, 16_384)
+    # tracemalloc does not see into the C runtime, so leaving it out only saves time.
+    monkeypatch.setattr(Session, "score", lambda self, tokens: 0.0)
     runtime = Runtime(read_model(model))
-    peaks = []
-    for size in (6000, 30_000):  # Both exceed the sample from which the encoding is detected.
-        write_rows(tmp_path / "rows.jsonl", ["ab" * 10] * (size // 10))
-        (tmp_path / "long.txt").write_bytes(b"ab " * size)
+
+    def measure_peak_bytes(file_bytes: int) -> int:
+        row = "abc " * 250
+        rows = [row] * (file_bytes // len(row))
+        write_rows(tmp_path / "rows.jsonl", rows)
+        (tmp_path / "long.txt").write_text("".join(rows))
         documents = DocumentStream(tmp_path, "body")  # This reads a sample, whose size has a limit of its own.
         tracemalloc.start()
-        score = score_documents(runtime, documents)
-        peaks.append(tracemalloc.get_traced_memory()[1])
-        tracemalloc.stop()
-        assert score.num_bytes == 5 * size
-    assert peaks[1] < 1.2 * peaks[0]
+        try:
+            assert score_documents(runtime, documents).num_bytes == 2 * file_bytes
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    # The peak of the whole process varies by tens of kilobytes, so a file must be far larger than that.
+    small = 100_000
+    large = 700_000
+    assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.5 * (large - small)
 
 
 @pytest.mark.long
