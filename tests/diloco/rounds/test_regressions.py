@@ -115,6 +115,18 @@ def test_cause_follows_from_the_updates_since_the_best(
     watch(tmp_path, scenario)
 
 
+@pytest.mark.parametrize(("workers", "is_simultaneous"), [([ADA, BOB, ME, ADA, BOB], True), ([ADA] * 5, False)])
+def test_simultaneous_updates_may_have_overshot(tmp_path: Path, workers: list[int], *, is_simultaneous: bool) -> None:
+    async def scenario(watched: Watched) -> None:
+        watched.measure(2.0)
+        watched.add(*workers, loss_change=-0.1)
+        text = str(watched.measure(3.0))
+        assert ("overshot" in text) == is_simultaneous
+        assert ("probably on different data" in text) != is_simultaneous
+
+    watch(tmp_path, scenario)
+
+
 def test_cause_names_the_guests_in_pools(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         watched = Watched(await cluster.start(ME), tmp_path, BITS_PER_BYTE)

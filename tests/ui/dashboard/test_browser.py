@@ -159,7 +159,8 @@ def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, t
         expect(page.locator("#summary")).to_contain_text("This node was stopped")
         warning = page.locator("#warnings li", has_text="risen from 0.25 to 2.")
         expect(warning).to_contain_text(HOSTILE_NAME)
-        expect(warning).to_contain_text("probably on different data. Let all workers train at the same time")
+        expect(warning).to_contain_text("different data")
+        expect(warning.locator("code")).to_contain_text("spikemesh admin")
 
 
 @contextlib.contextmanager
@@ -175,7 +176,9 @@ def start_dashboard(folder: Path, bind: str) -> Iterator[str]:
 
 
 def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text: Path, tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", tokens=10_000 * TINY_ROUND)
+    # At the preset's rate, the loss rises for some orders of the updates, and that warning would replace the summary.
+    overrides = {"train.learning_rate": 0.007}
+    run = spikemesh.create(tmp_path / "ada", data=text, preset="tiny", overrides=overrides, tokens=10_000 * TINY_ROUND)
     names = ("ada", "grace", HOSTILE_NAME)
     hosts = [lab.host(name) for name in ("one", "two", "three")]
     ada, grace, _ = volunteers = [

@@ -33,7 +33,7 @@ from spikemesh.utils.units import LossUnit, format_count, quote_path
 FILE_NAME = "best_loss"
 
 MARGIN = 0.1
-"""A loss is clearly worse if it is higher by this fraction. The outer step can overshoot by a few percent.
+"""A loss is clearly worse if it is higher by this fraction. The outer step usually overshoots by less.
 
 A loss of unknown unit may approach zero, so its margin is a fraction of the initial weights' loss, if that is larger.
 """
@@ -89,7 +89,6 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
         )
         own_causes = "overfitting, too high a learning rate, or training data that differs from the held-out data"
         train_less = "Train for fewer steps or with a lower learning rate"
-        train_together = "Let all workers train at the same time and finish together"
         roll_back = "ask the admin to return to the better model with `spikemesh admin rollback FOLDER TARGET`"
         measure = " --measure" if unit.name else ""  # Only the user's script can measure a loss of unknown unit.
         find_update = f"look for a harmful update with `spikemesh admin log {quote_path(folder)}{measure}`"
@@ -99,9 +98,13 @@ class Regression(msgspec.Struct, frozen=True, kw_only=True):
         elif self.is_seen_by_all:
             text += f". Whoever trained them measured a rise too, so the likely cause is {own_causes}"
             hint = f"{train_less}, or {find_update}."
-        else:
+        elif self.num_lone_updates:
             text += ", probably on different data"
-            hint = f"{train_together}, or {roll_back if self.num_lone_updates else find_update}."
+            hint = f"Let all workers train at the same time and finish together, or {roll_back}."
+        else:
+            # Even on the same data, updates that each lower the loss can raise it when they are added up.
+            text += ". Simultaneous updates may have overshot, or the workers may have different data"
+            hint = f"An overshoot passes within a few rounds. If the rise lasts, mix the data, or {find_update}."
         return Notice.warning(Code.LOSS_RISEN, text, hint=hint, **msgspec.structs.asdict(self))
 
     def _describe_workers(self) -> str:
