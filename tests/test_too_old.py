@@ -77,7 +77,7 @@ LATER_THINGS = {
     "genesis field": lambda: read_genesis(new=1),
     "model key": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={"new": 1})),
     "model layout": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={})),
-    "training value": lambda: TrainConfig.from_run({"moment_bits": 4}),
+    "training value": lambda: TrainConfig.from_run({"optimizer": "soap"}),
     "dataset field": lambda: read_dataset(new=1),
     "dataset origin": lambda: read_dataset(source={"origin": {"type": "new"}}),
 }

@@ -29,7 +29,7 @@ from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.swarm.support import attached_sleeper, label_skew, scaling_runs, three_texts
 from benchmarks.swarm.support.attached_scripts import run_workers
-from spikemesh.lm.train import AdamW
+from spikemesh.lm.train import InnerOptimizer
 from spikemesh.utils.units import nats_to_bits
 
 CACHE = "different_data"
@@ -100,7 +100,7 @@ def measure_text(report: Report) -> None:
         return {"loss": load_texts().emulate(is_mixed=is_mixed, slowdown=slowdown)}
 
     def emulate_without_floor() -> dict[str, Any]:
-        with mock.patch.object(AdamW, "floor_head_moments", lambda *_: None):
+        with mock.patch.object(InnerOptimizer, "floor_second_moments", lambda *_: None):
             return emulate(is_mixed=True)
 
     def run_processes() -> dict[str, Any]:

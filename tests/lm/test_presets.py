@@ -108,7 +108,7 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     changed[0] |= {"merges": Tokenizer([(ord("d"), ord("e"))]).to_base64()}
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
     changed[0] |= {"max_event": 7}  # the default is the largest value
-    changed[1] |= {"moment_bits": 8}
+    changed[1] |= {"optimizer": "muon"}
     changes = [
         f"--set={section}.{name}={json.dumps(value)}"
         for section, values in zip(("model", "train", "outer"), changed, strict=True)

@@ -11,7 +11,7 @@ from benchmarks.model.quality_parts.transformer import CopyingTransformer, Trans
 from spikemesh.lm.create import CALIBRATION_SEQUENCES, MAX_CALIBRATION_LENGTH, add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, take_spaced_sequences
 from spikemesh.lm.model import SpikingLM, initialize
-from spikemesh.lm.train import AdamW, TBPTTRunner, stream_batches
+from spikemesh.lm.train import TBPTTRunner, make_optimizer, stream_batches
 
 
 class Totals(NamedTuple):
@@ -34,7 +34,7 @@ def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | CopyingTransformer, T
     tokens = TokenizedText(text, config.tokenizer)
     sample = take_spaced_sequences(tokens, num_sequences=CALIBRATION_SEQUENCES, seq_len=MAX_CALIBRATION_LENGTH)
     model = initialize(config, sample, seed=recipe.seed)
-    optimizer = AdamW(model, recipe.train)
+    optimizer = make_optimizer(model, recipe.train)
     runner = TBPTTRunner(batches, recipe.train)
     return model, _spend_budget(recipe, lambda step, lr: runner.train_step(model, optimizer, step, lr).num_bytes)
 

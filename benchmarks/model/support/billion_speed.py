@@ -20,7 +20,7 @@ from spikemesh.lm.layers import BlockSparseLinear
 from spikemesh.lm.layers.memory_format import to_feature_major
 from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, stream_batches
+from spikemesh.lm.train import DevicePlan, TBPTTRunner, TrainConfig, make_optimizer, stream_batches
 from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.device import select_precision
 from spikemesh.utils.system.memory import keep_freed_memory
@@ -72,7 +72,7 @@ def make_step(
     accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=BATCH_SIZE))
     batches = stream_batches(text.text, text.tokenizer, train_config, seed=0)
     runner = TBPTTRunner(batches, train_config, accumulator=accumulator)
-    optimizer = AdamW(model, train_config)
+    optimizer = make_optimizer(model, train_config)
     steps = itertools.count()
     return lambda: runner.train_step(model, optimizer, next(steps), 1e-4)
 

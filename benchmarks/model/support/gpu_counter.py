@@ -27,9 +27,9 @@ from benchmarks.model.support.gpu_speed import Cost, add_costs
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator
-from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.device import DevicePlan, make_optimizer
+from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 
 ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
@@ -79,7 +79,7 @@ def count_step(
     with OperationCounter() as counter, replace_kernels(counter.record, has_triton=has_triton):
         with torch.device("meta"):
             model = SpikingLM(config)
-        optimizer = AdamW(model, train_config)
+        optimizer = make_optimizer(model, train_config, plan)
         # Only the first step copies constants to the device, and a short one does that too.
         _take_step(model, optimizer, train_config.replace(batch_size=1, seq_len=2), plan)
         counter.costs.clear()
@@ -87,7 +87,7 @@ def count_step(
     return StepCounts(counter.costs, counter.peak_bytes)
 
 
-def _take_step(model: SpikingLM, optimizer: AdamW, train_config: TrainConfig, plan: DevicePlan) -> None:
+def _take_step(model: SpikingLM, optimizer: InnerOptimizer, train_config: TrainConfig, plan: DevicePlan) -> None:
     """Do what `Trainer.train_step` does on the device."""
     text = np.zeros(2 * train_config.seq_len + 2, np.uint8)
     batches = stream_batches(text, model.config.tokenizer, train_config, seed=0)

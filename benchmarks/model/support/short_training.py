@@ -10,7 +10,7 @@ from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer.bpe import Tokens
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, stream_batches
+from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
 
 CALIBRATION_TOKENS = 2048
 CALIBRATION_STEP = 1_000_000
@@ -48,7 +48,7 @@ def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
 
 def train(model: SpikingLM, text: TokenizedText, config: TrainConfig, *, seed: int) -> None:
     """Run the whole schedule of `config`. The batches depend only on `seed`, and frozen parameters do not change."""
-    optimizer = AdamW(model, config)
+    optimizer = make_optimizer(model, config)
     runner = TBPTTRunner(stream_batches(text.text, text.tokenizer, config, seed=seed), config)
     for step, lr in enumerate(config.iter_lrs(config.num_steps)):
         runner.train_step(model, optimizer, step, lr)

@@ -11,7 +11,7 @@ from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.evaluation import evaluate
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import SpikingLM
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, stream_batches
+from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
@@ -27,7 +27,7 @@ def train_centralized(run: Path, stories: Path, num_tokens: int, batch_factor: i
     model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
     text = ConcatenatedText(Stories(stories).read("train"))
     runner = TBPTTRunner(stream_batches(text, model.config.tokenizer, config, seed=0), config)
-    optimizer = AdamW(model, config)
+    optimizer = make_optimizer(model, config)
     num_steps = math.ceil(num_tokens / (config.batch_size * config.seq_len))
     for step, lr in enumerate(config.iter_lrs(num_steps)):
         runner.train_step(model, optimizer, step, lr)

@@ -23,7 +23,7 @@ from spikemesh.diloco.outer import step
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW
+from spikemesh.lm.train import InnerOptimizer
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.pause import Pause, write_pause
@@ -151,7 +151,7 @@ def _emulate(run: Run, task: Task) -> tuple[Floats, int]:
 
 def _ablate(method: Method) -> contextlib.AbstractContextManager[object]:
     if method == "no_floor":
-        return mock.patch.object(AdamW, "floor_head_moments", lambda *_: None)
+        return mock.patch.object(InnerOptimizer, "floor_second_moments", lambda *_: None)
     return contextlib.nullcontext()
 
 

@@ -58,7 +58,7 @@ REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
 PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 16384: 4.2}
 """The mean size of a token in simple English prose, by the size of the vocabulary. A larger one gains little more."""
 
-STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "moment_bits"
+STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "optimizer"
 """The training options that change the work of a step. Others, such as the learning rate, leave its speed alone."""
 
 Resource = Literal["training", "network", "merging"]

@@ -94,7 +94,7 @@ def estimate_size(preset: Preset) -> SizeEstimate:
     num_parameters = layout.num_parameters
     operations = count_operations(config)
     footprint = estimate_footprint(preset)
-    moment_bytes = estimate_moment_bytes(layout, preset.train.moment_bits)
+    moment_bytes = estimate_moment_bytes(layout, preset.train)
     return SizeEstimate(
         num_layers=config.num_layers,
         num_neurons=sum(layout.populations.values()),

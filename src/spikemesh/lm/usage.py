@@ -39,7 +39,7 @@ def estimate_usage(
     layout = config.layout
     device_bytes = plan.estimate_bytes(config, train_config)
     if plan.device == "cuda":
-        moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits)
+        moment_bytes = estimate_moment_bytes(layout, train_config)
         host_bytes = estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=moment_bytes)
         speed = GPU_SPEED
     else:

@@ -28,7 +28,7 @@ from spikemesh.lm.model.runtime_file import build_runtime_file, map_flat_weights
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.size import estimate_session_bytes
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import AdamW, TrainConfig, evaluate_loss
+from spikemesh.lm.train import TrainConfig, evaluate_loss, make_optimizer
 from spikemesh.utils.progress import SILENT
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED, using
@@ -159,7 +159,7 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     tokens = config.tokenizer.encode(TEXT.tobytes())
     model = initialize(config, tokens[: 16 * 64].reshape(16, 64), seed=0)
     train_config = TrainConfig(warmup_steps=2, batch_size=8, seq_len=48)
-    optimizer = AdamW(model, train_config)
+    optimizer = make_optimizer(model, train_config)
     rng = np.random.default_rng(0)
     for lr in train_config.iter_lrs(40):
         starts = rng.integers(0, len(tokens) - 50, train_config.batch_size)

@@ -15,7 +15,7 @@ from spikemesh.lm.inference import Runtime, generate
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize, read_model_file
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import AdamW, TrainConfig
+from spikemesh.lm.train import TrainConfig, make_optimizer
 from tests.lm.model.conftest import FULL_CONFIG, LIF_CONFIG
 from tests.lm.model.test_init import record_events
 from tests.lm.train.reference import train_step
@@ -26,7 +26,7 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name.endswith("w_in.weight"))
     train_config = TrainConfig()
-    optimizer = AdamW(model, train_config)
+    optimizer = make_optimizer(model, train_config)
     sequences = torch.from_numpy(tokens[:8])
     losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
     assert losses[-1] < losses[0] - 0.02

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from spikemesh.lm.model import ModelState, SpikeMeter, SpikingLM, initialize
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, DevicePlan
+from spikemesh.lm.train import DevicePlan, make_optimizer
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from spikemesh.lm.train.step import clip_and_step
 from tests.lm.model.conftest import FULL_CONFIG, VARIANTS, perturb
@@ -74,7 +74,7 @@ def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: np
 
     def compute_update(fused: bool) -> dict[str, Tensor]:
         model = deepcopy(initial)
-        optimizer = AdamW(model, train_config)
+        optimizer = make_optimizer(model, train_config)
         _, grad_norm, _ = GradientAccumulator(DevicePlan(micro_batch=8, fused=fused)).backward(model, batch)
         clip_and_step(model, optimizer, grad_norm, 0.01, train_config)
         return {name: values.detach() - initial.get_parameter(name) for name, values in model.named_parameters()}

@@ -5,11 +5,13 @@ from __future__ import annotations
 from torch import Tensor, nn
 
 from spikemesh.lm.model import SpikingLM
-from spikemesh.lm.train import AdamW, TrainConfig
+from spikemesh.lm.train import InnerOptimizer, TrainConfig
 from spikemesh.lm.train.step import clip_and_step, next_token_loss
 
 
-def train_step(model: SpikingLM, optimizer: AdamW, sequences: Tensor, lr: float, train_config: TrainConfig) -> float:
+def train_step(
+    model: SpikingLM, optimizer: InnerOptimizer, sequences: Tensor, lr: float, train_config: TrainConfig
+) -> float:
     """Take one optimizer step on `sequences` [B, L + 1], and return their loss in nats per token."""
     loss, _ = next_token_loss(model, sequences)
     loss.backward()

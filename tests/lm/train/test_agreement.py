@@ -13,7 +13,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.lm.layers import block_sparse, compiled
 from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.lm.train import AdamW, DevicePlan, agreement
+from spikemesh.lm.train import DevicePlan, InnerOptimizer, agreement
 from spikemesh.lm.train.agreement import MAX_ERROR, MAX_LOSS_DIFFERENCE_BPB, compare_with_cpu
 
 PLAN = DevicePlan(precision="bf16", micro_batch=64)
@@ -24,7 +24,7 @@ PLAN = DevicePlan(precision="bf16", micro_batch=64)
 def test_rounding_stays_well_within_the_limits(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """bf16 rounds more than fp16."""
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
-    config, train_config, _ = load_preset(preset, {"train.moment_bits": 32})
+    config, train_config, _ = load_preset(preset)
     result = compare_with_cpu(config, train_config, PLAN)
     assert 0 < result.error < MAX_ERROR / 2
     assert abs(result.loss_difference_bpb) < MAX_LOSS_DIFFERENCE_BPB / 2
@@ -68,9 +68,9 @@ def lose_gradient(name: str) -> Callable[[pytest.MonkeyPatch], None]:
     return inject
 
 
-def skip_first_adamw_step(patch: pytest.MonkeyPatch) -> None:
-    step = AdamW.step
-    patch.setattr(AdamW, "step", lambda *_: patch.setattr(AdamW, "step", step))
+def skip_first_optimizer_step(patch: pytest.MonkeyPatch) -> None:
+    step = InnerOptimizer.step
+    patch.setattr(InnerOptimizer, "step", lambda *_: patch.setattr(InnerOptimizer, "step", step))
 
 
 FAULTS = {
@@ -80,7 +80,7 @@ FAULTS = {
     "zero gradient of the embedding": (lose_gradient("embedding.weight"), "embedding"),
     "zero gradient of a matrix": (lose_gradient("blocks.0.w_memory.weight"), "w_memory"),
     "zero gradient of one number": (lose_gradient("copy_head.gain"), "copy_head.gain"),
-    "optimizer does nothing": (skip_first_adamw_step, "AdamW step"),
+    "optimizer does nothing": (skip_first_optimizer_step, "optimizer step"),
 }
 
 

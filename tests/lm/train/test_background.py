@@ -28,7 +28,7 @@ from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.model.weights import Floats
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer
+from spikemesh.lm.train import InnerOptimizer, TBPTTRunner, TrainConfig, Trainer
 from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.lm.worker import run_loop
 from spikemesh.notices import Notice
@@ -42,7 +42,7 @@ LAG_STEPS = 2
 LOOP_THREAD = "the loop"
 DEVICE_METHODS = {
     DeviceWeights: ("read_into", "write", "add", "stash"),
-    AdamW: ("reset", "floor_head_moments", "state", "load_state"),
+    InnerOptimizer: ("reset", "floor_second_moments", "state", "load_state"),
     TBPTTRunner: ("reset",),  # With several ranks, it sends a message to the others.
 }
 
@@ -57,7 +57,7 @@ class Session:
     Attributes:
         actions: What the loop does at the start of a step, by the number of steps that this worker has taken.
         learning_rates: Those of this session's steps.
-        fresh_starts: The model's weights before each step that AdamW took without any state.
+        fresh_starts: The model's weights before each step that the optimizer took without any state.
     """
 
     def __init__(self, folder: Path, theta: Floats, build: Callable[..., Trainer], *, in_background: bool) -> None:
@@ -103,7 +103,7 @@ class Session:
                 self.records = sorted(self.node.ledger.records, key=lambda record: record.body.seq)
                 self.merged = self.read_merged()
 
-    def _step(self, model: torch.nn.Module, optimizer: AdamW, step: int, lr: float) -> StepReport:
+    def _step(self, model: torch.nn.Module, optimizer: InnerOptimizer, step: int, lr: float) -> StepReport:
         self.actions.pop(step, lambda: None)()
         if optimizer.num_steps == 0:
             self.fresh_starts.append(ParameterVector(model)[:])

@@ -22,7 +22,7 @@ def test_train_config_round_trip_and_validation() -> None:
         {"budget_tokens": 1.5},
         {"batch_size": 1 << 16, "seq_len": 1 << 16},
         {"batch_size": 1 << 70},
-        {"moment_bits": 16},
+        {"muon_step_rms": 1.5},
         {"optimizer": "adam"},
     ]
     for values in attacks:

@@ -9,7 +9,7 @@ import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.model import ModelConfig, initialize
-from spikemesh.lm.train import AdamW, TrainConfig
+from spikemesh.lm.train import TrainConfig, make_optimizer
 from tests.lm.train.reference import train_step
 from tests.support.tokenizer import make_tokenizer
 
@@ -26,7 +26,7 @@ def test_golden_loss_curve() -> None:
     text = TokenizedText(code, tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
     model = initialize(config, sample, seed=0)
-    optimizer = AdamW(model, train_config)
+    optimizer = make_optimizer(model, train_config)
     losses = []
     for step in range(len(GOLDEN)):
         sequences = sample_batch(

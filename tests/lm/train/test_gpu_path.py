@@ -14,7 +14,14 @@ from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.model.blocks import Embedding
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import AdamW, DevicePlan, TBPTTRunner, TrainConfig, memory, stream_batches
+from spikemesh.lm.train import (
+    DevicePlan,
+    TBPTTRunner,
+    TrainConfig,
+    make_optimizer,
+    memory,
+    stream_batches,
+)
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
 from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
 from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
@@ -80,7 +87,7 @@ def test_fp16_training_follows_fp32(tokenized: TokenizedText) -> None:
         accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
         batches = stream_batches(tokenized.text, tokenized.tokenizer, TRAIN_CONFIG, seed=0)
         runner = TBPTTRunner(batches, TRAIN_CONFIG, accumulator=accumulator)
-        optimizer = AdamW(model, TRAIN_CONFIG)
+        optimizer = make_optimizer(model, TRAIN_CONFIG)
         losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 

@@ -17,7 +17,7 @@ from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
-from spikemesh.lm.train.adamw import AdamW
+from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.swarm.codec import WEIGHT_ONE
 from tests.lm.train.test_trainer import finish_round, get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta
@@ -48,8 +48,8 @@ def train_round(trainer: Trainer, number: int) -> RoundResult | None:
 
 
 def multiply_learning_rate(monkeypatch: pytest.MonkeyPatch, factor: float) -> None:
-    step = AdamW.step
-    monkeypatch.setattr(AdamW, "step", lambda self, lr: step(self, factor * lr))
+    step = InnerOptimizer.step
+    monkeypatch.setattr(InnerOptimizer, "step", lambda self, lr: step(self, factor * lr))
 
 
 @pytest.mark.long

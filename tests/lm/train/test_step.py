@@ -8,7 +8,7 @@ import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.model import ModelConfig, Role, initialize
-from spikemesh.lm.train import AdamW, TrainConfig
+from spikemesh.lm.train import TrainConfig, make_optimizer
 from tests.lm.train.reference import train_step
 
 
@@ -19,7 +19,7 @@ def test_fan_in_scaling_makes_step_size_independent_of_width(tokenized: Tokenize
     sequences = sample_batch(tokenized, seed=1, step=0, batch_size=4, seq_len=64)
     model = initialize(ModelConfig(d_model=width, d_ff=3 * width, density=0.25), sequences[:, :-1], seed=2)
     before = {name: values.detach().clone() for name, values in model.named_parameters()}
-    train_step(model, AdamW(model, train_config), torch.from_numpy(sequences), 0.001, train_config)
+    train_step(model, make_optimizer(model, train_config), torch.from_numpy(sequences), 0.001, train_config)
     for name, matrix in model.config.layout.matrices.items():
         change = (model.get_parameter(name) - before[name]).detach().abs().numpy()
         total_change = change.max() * matrix.fan_in

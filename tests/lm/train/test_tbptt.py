@@ -13,7 +13,14 @@ from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, Trainer, evaluate_loss, stream_batches
+from spikemesh.lm.train import (
+    TBPTTRunner,
+    TrainConfig,
+    Trainer,
+    evaluate_loss,
+    make_optimizer,
+    stream_batches,
+)
 from spikemesh.lm.train.memory import count_carried_state_bytes
 from tests.lm.model.conftest import CONFIGS
 from tests.lm.train.reference import train_step
@@ -31,7 +38,7 @@ def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config
     batches = stream_batches(documents, config.tokenizer, train_config, seed=0)
     twin = stream_batches(documents, config.tokenizer, train_config, seed=0)
     runner = TBPTTRunner(batches, train_config)
-    optimizer = AdamW(model, train_config)
+    optimizer = make_optimizer(model, train_config)
     for steps in INTERLEAVE_STEPS * np.arange(6).reshape(2, 3):
         reports = []
         sequences = []
@@ -55,7 +62,7 @@ def test_training_without_tbptt_matches_train_step(make_trainer: Callable[..., T
     plain = make_trainer(seed=5)
     losses = trainer.train(3, 0.1)
     train_config = plain.train_config
-    optimizer = AdamW(plain.model, plain.train_config)
+    optimizer = make_optimizer(plain.model, plain.train_config)
     lr = 0.0
     for step, statistics in enumerate(losses):
         batch = plain.batches.read_batch().tokens
@@ -71,7 +78,7 @@ def test_reset_continues_from_initial_neuron_state(
     def compute_loss(*, resets: bool) -> float | None:
         trainer = make_trainer(train_config=train_config)
         runner = TBPTTRunner(trainer.batches, train_config)
-        optimizer = AdamW(trainer.model, train_config)
+        optimizer = make_optimizer(trainer.model, train_config)
         for step in range(INTERLEAVE_STEPS):
             runner.train_step(trainer.model, optimizer, step, 0.0)
         if resets:

@@ -16,7 +16,7 @@ from spikemesh.errors import InsufficientMemory, InvalidData
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
-from spikemesh.lm.train.adamw import HEAD_NAME
+from spikemesh.lm.train.trainer import HEAD_NAME
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.support.deltas import decode_delta
 

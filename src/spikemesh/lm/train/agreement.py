@@ -21,9 +21,9 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.model.init import Tokens
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
-from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.device import DevicePlan, make_optimizer
+from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.utils.units import nats_to_bits
 
 NUM_SEQUENCES = 4
@@ -47,7 +47,7 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
         precision: The device's precision.
         loss_difference_bpb: The device's loss minus the CPU's.
         error: The norm of the difference divided by the norm of the CPU's result, for the worst tensor.
-        worst_tensor: The gradient or the AdamW step that has this error.
+        worst_tensor: The gradient or the optimizer step that has this error.
     """
 
     precision: str
@@ -81,7 +81,7 @@ def check_device(config: ModelConfig, train_config: TrainConfig, plan: DevicePla
 
 
 def compare_with_cpu(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, *, seed: int = 0) -> Agreement:
-    """Compute a loss, its gradient and a step of AdamW, both as `plan` says and on the CPU in fp32.
+    """Compute a loss, its gradient and an optimizer step, both as `plan` says and on the CPU in fp32.
 
     Raises:
         InsufficientMemory: Even the small model does not fit on the device.
@@ -94,10 +94,10 @@ def compare_with_cpu(config: ModelConfig, train_config: TrainConfig, plan: Devic
         model = copy.deepcopy(reference).to(plan.device)
         loss, device_gradients = _compute_gradients(model, batch, plan)
         # Both optimizers get the CPU's gradients. Adam would turn a tiny gradient with another sign into a full step.
-        device_changes = _take_step(model, gradients, train_config)
-    changes = _take_step(reference, gradients, train_config.replace(moment_bits=32))
+        device_changes = _take_step(model, gradients, make_optimizer(model, train_config, plan))
+    changes = _take_step(reference, gradients, make_optimizer(reference, train_config))
     errors = _measure_errors("gradient", device_gradients, gradients)
-    errors |= _measure_errors("AdamW step", device_changes, changes)
+    errors |= _measure_errors("optimizer step", device_changes, changes)
     worst = max(errors, key=errors.__getitem__)
     return Agreement(
         precision=plan.precision,
@@ -153,13 +153,13 @@ def _compute_gradients(model: SpikingLM, batch: Batch, plan: DevicePlan) -> tupl
 
 
 @torch.no_grad()
-def _take_step(model: SpikingLM, gradients: Mapping[str, Tensor], train_config: TrainConfig) -> dict[str, Tensor]:
-    """Step a new AdamW with `gradients`, and return the change of each parameter on the CPU."""
+def _take_step(model: SpikingLM, gradients: Mapping[str, Tensor], optimizer: InnerOptimizer) -> dict[str, Tensor]:
+    """Step the optimizer with `gradients`, and return the change of each parameter on the CPU."""
     before = {}
     for name, values in model.named_parameters():
         before[name] = values.to("cpu", copy=True)
         values.grad = torch.empty_like(values).copy_(gradients[name])
-    AdamW(model, train_config).step(LEARNING_RATE)
+    optimizer.step(LEARNING_RATE)
     return {name: values.cpu() - before[name] for name, values in model.named_parameters()}
 
 

@@ -1,8 +1,8 @@
 """Hyperparameters of the inner training loop: the `[train]` section of a preset.
 
-A worker trains in rounds. Each round is `inner_steps` AdamW steps, after which the worker publishes one weight update
-(see `spikemesh.diloco.outer`). This config is part of the run's immutable description, so all workers use the same
-values.
+A worker trains in rounds. Each round is `inner_steps` optimizer steps, after which the worker publishes one weight
+update (see `spikemesh.diloco.outer`). This config is part of the run's immutable description, so all workers use the
+same values.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ SCREENING_ROUND_SHARE = 1 / 32
 
 
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
-    """Batch shape, AdamW options and learning-rate schedule. docs/findings.md explains the defaults."""
+    """Batch shape, optimizer options and learning-rate schedule. docs/findings.md explains the defaults."""
 
     budget_tokens: Annotated[int, Meta(ge=1, le=10**15, description="Tokens that all workers together train on.")] = (
         1_000_000
     )
     """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
-    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="AdamW steps per round.")] = 20
+    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="Optimizer steps per round.")] = 20
     """A round should last much longer than an update takes to reach the other workers."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
@@ -61,14 +61,18 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         float, Meta(ge=0, le=1, description="Last fraction of the budget, over which the LR decays linearly.")
     ] = 0.5
     min_lr_ratio: Annotated[float, Meta(ge=0, le=1, description="Final LR as a fraction of the peak LR.")] = 0.02
-    beta1: Annotated[float, Meta(ge=0, le=0.9999, description="AdamW first-moment decay.")] = 0.9
+    optimizer: Annotated[
+        Literal["muon", "adamw"], Meta(description="The optimizer of the matrices. All other parameters use AdamW.")
+    ] = "adamw"
+    muon_step_rms: Annotated[
+        float, Meta(ge=0, le=1, description="Root mean square of Muon's step, as a fraction of the matrix's LR.")
+    ] = 0.25
+    """The default is about the size of AdamW's steps at `beta1 = 0.9`, so both optimizers suit the same LR."""
+    beta1: Annotated[float, Meta(ge=0, le=0.9999, description="Momentum of Muon and AdamW.")] = 0.9
     swarm_beta1: Annotated[
         float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")
     ] = 0.0
     beta2: Annotated[float, Meta(ge=0, le=0.999999, description="AdamW second-moment decay.")] = 0.99
-    moment_bits: Annotated[
-        Literal[32, 8], Meta(description="Bits per AdamW moment of the weight matrices. 8 needs the adam8 extra.")
-    ] = 32
     weight_decay: Annotated[float, Meta(ge=0, le=10, description="Weight decay of the matrices.")] = 0.0
     grad_clip: Annotated[float, Meta(ge=1e-6, le=1e6, description="Maximum gradient norm.")] = 1.0
 
@@ -106,9 +110,9 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     def compute_max_change(self, total_lr: float) -> float:
         """Return the limit on the root-mean-square change of the weights in a round, above which an update is withheld.
 
-        On average, Adam moves a weight by at most the learning rate per step, and `total_lr` is the sum of the round's
-        learning rates. Weight decay adds at most `weight_decay` times as much for weights of size 1. The factor 2 is a
-        safety margin.
+        On average, AdamW and Muon move a weight by at most the learning rate per step, and `total_lr` is the sum of the
+        round's learning rates. Weight decay adds at most `weight_decay` times as much for weights of size 1. The factor
+        2 is a safety margin.
         """
         return 2 * (1 + self.weight_decay) * total_lr
 
@@ -116,7 +120,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         """Return the learning rate of a worker's next step, in a warmup-stable-decay schedule (Hu et al. 2024).
 
         The rate rises by at most one step of the warmup per step. That covers a raised budget as well as a worker that
-        has just joined, whose first Adam steps would otherwise move every weight by the full learning rate.
+        has just joined, whose first steps would otherwise move every weight by the full learning rate.
 
         Args:
             progress: The fraction of the budget that the swarm has trained, in [0, 1].

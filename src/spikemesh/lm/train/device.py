@@ -29,7 +29,8 @@ from spikemesh.lm.train.memory import (
     estimate_moment_bytes,
     estimate_optimizer_bytes,
 )
-from spikemesh.lm.train.quantized_moments import import_kernels
+from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.lm.train.param_groups import get_param_group
 from spikemesh.lm.train.step import next_token_loss
 from spikemesh.notices import Notice
 from spikemesh.run.capacity import estimate_host_bytes
@@ -135,6 +136,17 @@ class DevicePlan:
         return ", ".join(parts)
 
 
+def make_optimizer(model: SpikingLM, train_config: TrainConfig, plan: DevicePlan | None = None) -> InnerOptimizer:
+    """Return the optimizer of a model that is already on its device.
+
+    Muon computes in float16 if `plan` uses either 16-bit format on CUDA, and otherwise in float32.
+    """
+    parameters = dict(model.named_parameters())
+    groups = {name: get_param_group(name, model.config, train_config) for name in parameters}
+    half = plan is not None and plan.device in ("cuda", "meta") and plan.precision != "fp32"
+    return InnerOptimizer(parameters, groups, train_config, half=half)
+
+
 def plan_training(
     config: ModelConfig,
     train_config: TrainConfig,
@@ -150,7 +162,7 @@ def plan_training(
 
     Args:
         config: The model's config.
-        train_config: Gives the batch size, the sequence length and the size of Adam's moments.
+        train_config: Gives the batch size, the sequence length and the optimizer.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
@@ -159,14 +171,12 @@ def plan_training(
         allow_fused: Whether to use the fused kernels where they work.
 
     Raises:
-        SpikemeshError: The machine lacks the device, the device lacks the precision, or 8-bit moments are unavailable.
+        SpikemeshError: The machine lacks the device, or the device lacks the precision.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
     layout = config.layout
     device = select_device(device, config, train_config)
     precision = select_precision(precision, device, layout)
-    if train_config.moment_bits == 8:
-        import_kernels(device)  # Fail early, and let the import take its memory before the free memory is measured.
     batch_size = train_config.batch_size
     plan = DevicePlan(
         device=device,
@@ -179,7 +189,7 @@ def plan_training(
     # `training_bytes` on the device, which is main memory too, except on CUDA.
     node_bytes = 0
     if is_worker:
-        gpu_moment_bytes = estimate_moment_bytes(layout, train_config.moment_bits) if device == "cuda" else None
+        gpu_moment_bytes = estimate_moment_bytes(layout, train_config) if device == "cuda" else None
         node_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
     gpu_screening_bytes = 0
     if screens_guests:
@@ -298,8 +308,6 @@ def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> 
         return "cpu"
     if _has_device("cuda"):
         return "cuda"
-    if train_config.moment_bits == 8:  # bitsandbytes has no 8-bit optimizer for MPS.
-        return "cpu"
     if _has_device("mps") and _is_mps_faster(config, min(train_config.batch_size, MAX_TIMED_SEQUENCES)):
         return "mps"
     return "cpu"

@@ -15,13 +15,11 @@ mapped.
 
 from __future__ import annotations
 
-import math
-
 from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEYS
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW
 from spikemesh.lm.model.config import ModelConfig
-from spikemesh.lm.model.layout import ModelLayout, Role
+from spikemesh.lm.model.layout import ModelLayout
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system.memory import keep_freed_memory
@@ -32,14 +30,10 @@ PROCESS_BYTES = 330_000_000
 """The memory of a worker's process with torch loaded and no model."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
-FLOAT_MOMENT_BYTES = 8
-"""Adam's two moments of one weight, in float32."""
-MOMENT_BLOCK_SIZE = 256
-"""The number of 8-bit moments that share one float32 scale. The kernels of bitsandbytes fix this value."""
+MOMENT_BYTES = 4
+"""One float32 moment of one weight."""
 LOSS_BYTES_PER_LOGIT = 12
 """The backward pass of the cross-entropy holds the log-probabilities, their gradient and that of the logits."""
-MIN_QUANTIZED_SIZE = 4096
-"""A matrix with fewer trainable weights keeps float32 moments."""
 
 
 def tune_allocator(layout: ModelLayout) -> None:
@@ -57,28 +51,27 @@ def estimate_cpu_worker_bytes(config: ModelConfig, train_config: TrainConfig) ->
     return PROCESS_BYTES + estimate_host_bytes(config.layout.num_parameters) + device_bytes
 
 
-def select_quantized(layout: ModelLayout, moment_bits: int) -> set[str]:
-    """Return the names of the parameters that have 8-bit Adam moments: the large matrices, if `moment_bits` is 8.
-
-    The embedding is never quantized. Most of its rows get no gradient in a step, and 8 bits cannot represent the
-    moments of such rows next to those of frequent rows. Nor is the output head, whose moments `AdamW` may clamp.
-    """
-    if moment_bits != 8:
-        return set()
-    names = [name for name, matrix in layout.matrices.items() if matrix.role is not Role.HEAD]
-    return {name for name in names if math.prod(layout.compact_shapes[name]) >= MIN_QUANTIZED_SIZE}
+def estimate_moment_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:
+    """Return the size of the optimizer's moments, on the device or in a saved state. Muon has one, and AdamW two."""
+    num_muon_parameters = layout.num_synapses if train_config.optimizer == "muon" else 0
+    return MOMENT_BYTES * (2 * layout.num_parameters - num_muon_parameters)
 
 
-def estimate_moment_bytes(layout: ModelLayout, moment_bits: int) -> int:
-    """Return the size of Adam's two moments of all trainable parameters, on the device or in a saved state."""
-    sizes = [math.prod(layout.compact_shapes[name]) for name in select_quantized(layout, moment_bits)]
-    num_blocks = sum(math.ceil(size / MOMENT_BLOCK_SIZE) for size in sizes)
-    return 2 * sum(sizes) + FLOAT_MOMENT_BYTES * (num_blocks + layout.num_parameters - sum(sizes))
+def estimate_muon_temporary_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:
+    """Return a bound on the temporary memory of the optimizer's step. Muon works on one matrix at a time."""
+    if train_config.optimizer != "muon":
+        return 0
+    sizes = []
+    for matrix in layout.matrices.values():
+        short_side, long_side = sorted((matrix.fan_in, matrix.fan_out))
+        # Two float32 copies of each block, and five of its Gram matrix.
+        sizes.append(matrix.num_groups * short_side * (8 * long_side + 20 * short_side))
+    return max(sizes)
 
 
 def estimate_state_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:
-    """Estimate the size of the trainer's saved state: the unpublished changes and Adam's moments."""
-    return WEIGHT_BYTES * layout.num_parameters + estimate_moment_bytes(layout, train_config.moment_bits)
+    """Estimate the size of the trainer's saved state: the unpublished changes and the optimizer's moments."""
+    return WEIGHT_BYTES * layout.num_parameters + estimate_moment_bytes(layout, train_config)
 
 
 def count_carried_state_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
@@ -106,7 +99,7 @@ def estimate_device_bytes(
     checkpointing: bool = False,
     fused: bool = False,
 ) -> int:
-    """Estimate the peak memory of weights, gradients, Adam's moments, neuron states and activations during a step.
+    """Estimate the peak memory of weights, gradients, moments, neuron states and activations during a step.
 
     Args:
         config: The model's config.
@@ -120,19 +113,21 @@ def estimate_device_bytes(
     layout = config.layout
     num_bytes = DEVICE_BYTES_PER_PARAMETER * layout.num_parameters
     num_bytes += estimate_optimizer_bytes(config, train_config)
-    if half and (fused or not checkpointing):
-        num_bytes += 2 * layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
     value_bytes = 2 if half else 4
     if fused:
         sequence_bytes = _estimate_fused_sequence_bytes(config, train_config.seq_len, value_bytes, checkpointing)
     else:
         sequence_bytes = _estimate_sequence_bytes(config, train_config, on_cpu, value_bytes, checkpointing)
-    return num_bytes + micro_batch * sequence_bytes
+    pass_bytes = micro_batch * sequence_bytes
+    if half and (fused or not checkpointing):
+        pass_bytes += 2 * layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
+    # The optimizer steps after the backward pass has freed its memory.
+    return num_bytes + max(pass_bytes, estimate_muon_temporary_bytes(layout, train_config))
 
 
 def estimate_optimizer_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
     """Return the part of `estimate_device_bytes` that is kept between steps. A single gradient does not need it."""
-    moment_bytes = estimate_moment_bytes(config.layout, train_config.moment_bits)
+    moment_bytes = estimate_moment_bytes(config.layout, train_config)
     return moment_bytes + count_carried_state_bytes(config, train_config)
 
 

@@ -1,4 +1,4 @@
-"""The learning-rate multiplier and the weight decay of each parameter. This module does not need torch."""
+"""The optimizer's options for each parameter. This module does not need torch."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ class ParamGroup(NamedTuple):
 
     lr_multiplier: float
     weight_decay: float
+    allows_muon: bool = False
+    """Whether Muon updates these parameters if the config chooses it. Their last two axes must be matrices."""
 
 
 def get_param_group(name: str, config: ModelConfig, train_config: TrainConfig) -> ParamGroup:
-    """Return the learning-rate multiplier and the weight decay of the parameter `name`. Only matrices decay."""
+    """Return the options of the parameter `name`. Only matrices decay and allow Muon. The output head is one."""
     layout = config.layout
     if name == EMBEDDING:
         return ParamGroup(train_config.embedding_lr_mult, 0.0)
@@ -30,7 +32,7 @@ def get_param_group(name: str, config: ModelConfig, train_config: TrainConfig) -
         multiplier /= config.num_layers**train_config.depth_lr_exponent
     if train_config.lr_base_fan_in:  # As in muP, a wider layer needs smaller steps for the same change in its output.
         multiplier *= train_config.lr_base_fan_in / matrix.fan_in
-    return ParamGroup(multiplier, train_config.weight_decay)
+    return ParamGroup(multiplier, train_config.weight_decay, allows_muon=True)
 
 
 def list_lr_multipliers(config: ModelConfig, train_config: TrainConfig) -> list[LrMultiplier]:

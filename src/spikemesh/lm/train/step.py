@@ -15,11 +15,13 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
-from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.train.optimizer import InnerOptimizer
 
 
-def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: float, train_config: TrainConfig) -> None:
+def clip_and_step(
+    model: SpikingLM, optimizer: InnerOptimizer, grad_norm: Tensor, lr: float, train_config: TrainConfig
+) -> None:
     """Clip the gradients, whose norm is `grad_norm`, and step the optimizer. Discard gradients that are not finite."""
     if not math.isfinite(grad_norm):
         model.zero_grad()
@@ -28,8 +30,7 @@ def clip_and_step(model: SpikingLM, optimizer: AdamW, grad_norm: Tensor, lr: flo
     factor = float(train_config.grad_clip / (grad_norm + 1e-6))
     if factor < 1:
         torch._foreach_mul_([values.grad for values in model.parameters() if values.grad is not None], factor)
-    with torch.no_grad():
-        optimizer.step(lr)
+    optimizer.step(lr)
 
 
 def next_token_loss(

@@ -20,9 +20,9 @@ from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream, Pieces, Posi
 from spikemesh.lm.model import ModelState, SpikingLM
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
-from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.lm.train.step import clip_and_step
 
 
@@ -58,7 +58,7 @@ class TBPTTRunner:
         """Forget the carried neuron states."""
         self._states.clear()
 
-    def train_step(self, model: SpikingLM, optimizer: AdamW, step: int, lr: float) -> StepReport:
+    def train_step(self, model: SpikingLM, optimizer: InnerOptimizer, step: int, lr: float) -> StepReport:
         """Take one optimizer step with learning rate `lr` on the next batch. The loss is in nats per byte."""
         tokens, resets = self._batches.read_batch()
         carries_state = self._config.tbptt_sequences > 1

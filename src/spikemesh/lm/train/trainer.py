@@ -1,4 +1,4 @@
-"""The built-in trainer: the spiking model, AdamW and an ordinary training loop.
+"""The built-in trainer: the spiking model, its optimizer and an ordinary training loop.
 
 `Trainer.run` takes steps on this worker's batches, and calls the step hook after each. The hook decides
 when a round ends or other workers' updates are due. The `Learner` then does that work with the *outer optimizer*, which
@@ -34,10 +34,9 @@ from spikemesh.lm.data.documents import Text
 from spikemesh.lm.data.stream import Pieces, Position
 from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
 from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
-from spikemesh.lm.train.adamw import AdamW
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.data_parallel import DataParallelRunner
-from spikemesh.lm.train.device import DevicePlan
+from spikemesh.lm.train.device import DevicePlan, make_optimizer
 from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.param_groups import list_lr_multipliers
@@ -45,8 +44,9 @@ from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
 
+HEAD_NAME = "head.w_out.weight"
 MIN_FLOOR_TOPK = 0.25
-"""The fraction of the weights that an update must send for `AdamW.floor_head_moments` to be used.
+"""The fraction of the weights that an update must send for `InnerOptimizer.floor_second_moments` to be used.
 
 That floor keeps workers whose text lacks a token from outvoting those that need it. But with updates of 1/64 of the
 weights, it raised the loss even when all workers had the same data.
@@ -119,13 +119,13 @@ class Trainer(LocalModel):
         self._accumulator = GradientAccumulator(plan, on_shrink)
         with explain_out_of_memory():
             self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
-            self._optimizer = AdamW(self.model, train_config)
+            self._optimizer = make_optimizer(self.model, train_config, plan)
         self._held_out = None if held_out is None else TokenizedText(held_out, config.tokenizer)
         make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
         self._runner = make_runner(self.batches, train_config, accumulator=self._accumulator)
         self._last_lr = 0.0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
-        # AdamW can use a different beta1 when other workers train too (`in_swarm`), which matters most in the first
+        # The optimizer can use another beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
         self._optimizer.in_swarm = True
 
@@ -200,7 +200,7 @@ class Trainer(LocalModel):
         self._round_lr = 0.0
         self._optimizer.in_swarm = num_workers > 1
         if self._optimizer.in_swarm and self.learner.outer.config.topk_fraction >= MIN_FLOOR_TOPK:
-            self._optimizer.floor_head_moments()
+            self._optimizer.floor_second_moments(HEAD_NAME)
         return RoundSummary(max_change)
 
     def compute_loss(self, theta: Vector) -> float:
@@ -216,7 +216,7 @@ class Trainer(LocalModel):
         return self._accumulator.run_within_memory(self.model, compute_with)
 
     def reset(self) -> None:
-        """Restart AdamW, like a worker that has just joined, but continue with new batches."""
+        """Restart the optimizer, like a worker that has just joined, but continue with new batches."""
         self._optimizer.reset()
         self._runner.reset()
         self._last_lr = 0.0

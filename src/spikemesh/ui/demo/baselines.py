@@ -1,4 +1,4 @@
-"""The two baselines of `spikemesh demo --compare`, which train with plain AdamW in this process.
+"""The two baselines of `spikemesh demo --compare`, which train without a swarm in this process.
 
 Both start from the run's initial weights, and stretch its learning rate schedule over their own number of steps. Their
 token budgets come from the records of the merged updates, so they include the late worker's work. They exclude work
@@ -19,7 +19,7 @@ import msgspec
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import SpikingLM
-from spikemesh.lm.train import AdamW, TBPTTRunner, TrainConfig, held_out_loss, stream_batches
+from spikemesh.lm.train import TBPTTRunner, TrainConfig, held_out_loss, make_optimizer, stream_batches
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
@@ -57,7 +57,7 @@ def train_baselines(
         model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
         batches = stream_batches(corpus.train_text, model.config.tokenizer, config, seed=BASELINE_SEED + seed)
         runner = TBPTTRunner(batches, config)  # It carries the neurons' state between batches (truncated BPTT).
-        optimizer = AdamW(model, config)
+        optimizer = make_optimizer(model, config)
         step_tokens = config.batch_size * config.seq_len
         num_steps = math.ceil(num_tokens / step_tokens)
         progress.begin(f"training the {name} baseline", num_steps, "steps")

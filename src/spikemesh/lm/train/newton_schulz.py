@@ -1,0 +1,84 @@
+"""Muon's approximate orthogonalization of matrices, by a Newton-Schulz iteration (Jordan et al. 2024).
+
+Each iteration multiplies a matrix X by a polynomial of its Gram matrix X X^T. That keeps the singular vectors, and
+moves the singular values towards 1.
+
+Shape letters: G is the number of matrices, S is their shorter side, and L is their longer side.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+NUM_ITERATIONS = 5
+COEFFICIENTS = 3.4445, -4.775, 2.0315
+"""An iteration maps a singular value s to `a * s + b * s**3 + c * s**5`."""
+EPSILON = 1e-12
+MIN_GRAM_ASPECT_RATIO = 1.5
+"""Above this ratio of L to S, iterating on the Gram matrix takes fewer operations."""
+
+
+def orthogonalize(matrices: Tensor, *, half: bool = False) -> Tensor:
+    """Return matrices with the same singular vectors, whose singular values are about 1.
+
+    A singular value ends between 0.68 and 1.21 if it was at least 1/500 of its matrix's Frobenius norm. Smaller ones
+    end lower, and a matrix of zeros stays zero.
+
+    Args:
+        matrices: Float32 matrices in the last two axes. They are overwritten.
+        half: Whether to compute the products and the result in float16.
+    """
+    stacked = matrices.reshape(-1, *matrices.shape[-2:])
+    # No value exceeds about 1 after this, and those that are too small for float16 are too small to matter.
+    stacked /= torch.linalg.vector_norm(stacked, dim=(1, 2), keepdim=True) + EPSILON
+    short_side, long_side = sorted(stacked.shape[1:])
+    if half:
+        result = _iterate(stacked.half())
+    elif long_side > MIN_GRAM_ASPECT_RATIO * short_side:
+        result = _iterate_on_gram(stacked)
+    else:
+        result = _iterate(stacked)
+    return result.view(matrices.shape)
+
+
+def _iterate(x: Tensor) -> Tensor:
+    """Run the iteration on `x`, which is [G, S, L] or [G, L, S]."""
+    for _ in range(NUM_ITERATIONS):
+        factor = _compute_factor(_compute_gram(x))
+        x = _multiply(factor, x)
+    return x
+
+
+def _iterate_on_gram(x: Tensor) -> Tensor:
+    """Return the same as `_iterate`, but use the long side in only two products.
+
+    Rounding gives the Gram matrix slightly negative eigenvalues, which each iteration multiplies by 12. They stay
+    harmless in float32, but would not in float16.
+    """
+    gram = _compute_gram(x)
+    factor = _compute_factor(gram)
+    all_factors = factor
+    for _ in range(NUM_ITERATIONS - 1):
+        gram = factor @ gram @ factor.mT
+        factor = _compute_factor(gram)
+        all_factors = factor @ all_factors
+    return _multiply(all_factors, x)
+
+
+def _compute_gram(x: Tensor) -> Tensor:
+    """Return the smaller of the two Gram matrices [G, S, S]."""
+    return x @ x.mT if x.shape[1] <= x.shape[2] else x.mT @ x
+
+
+def _compute_factor(gram: Tensor) -> Tensor:
+    """Return the polynomial of `gram` [G, S, S] by which one iteration multiplies."""
+    a, b, c = COEFFICIENTS
+    factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
+    factor.diagonal(dim1=1, dim2=2).add_(a)
+    return factor
+
+
+def _multiply(factor: Tensor, x: Tensor) -> Tensor:
+    """Multiply the shorter side of `x` by `factor` [G, S, S]. The result is contiguous, like the weights."""
+    return factor @ x if x.shape[1] <= x.shape[2] else x @ factor.mT
