@@ -88,6 +88,11 @@ class ModelDescription:
 
     def check_matches(self, genesis: Genesis) -> None:
         """Raise `ModelMismatch`, naming the first difference, unless the run trains this model."""
+        if genesis.is_public:
+            raise ModelMismatch(
+                "this run is public, but `attach` trains only in private runs.",
+                hint="Join it with `spikemesh join TICKET --folder FOLDER`.",
+            )
         if genesis.architecture != ATTACHED:
             raise ModelMismatch(
                 "this run trains one of spikemesh's own models.",

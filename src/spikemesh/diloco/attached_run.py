@@ -30,9 +30,7 @@ def is_attached_source(source: Path) -> bool:
     return folder.has_genesis and folder.read_genesis().architecture == ATTACHED
 
 
-def continue_attached_run(
-    folder: RunFolder, source: Path, *, name: str, node_options: Mapping[str, object], public: bool
-) -> None:
+def continue_attached_run(folder: RunFolder, source: Path, *, name: str, node_options: Mapping[str, object]) -> None:
     """Create a run in `folder` that starts from the weights of an attached run, and has its settings.
 
     This does not need the model's code. The training script then attaches to `folder` as it did to the old one.
@@ -56,7 +54,7 @@ def continue_attached_run(
         return store.blobs.put(write_tensors(tensors))
 
     description = {field: getattr(genesis, field) for field in MODEL_FIELDS}
-    write_run_folder(folder, name, description, store_weights, options, public=public)
+    write_run_folder(folder, name, description, store_weights, options, public=False)
 
 
 def _copy_local_tensors(old: RunFolder, new: RunFolder) -> None:

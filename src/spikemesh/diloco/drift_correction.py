@@ -39,7 +39,6 @@ class DriftCorrection:
         self._node = node
         self._scratch_folder = scratch_folder
         self._outer = outer
-        self._own_weight = 1.0  # That of this worker's last update.
         self.reset()
 
     def reset(self) -> None:
@@ -64,7 +63,7 @@ class DriftCorrection:
             arrivals = []
         self._records = records
 
-        have_others_trained = any(key != self._node.id for update, _ in arrivals for key in update.counts)
+        have_others_trained = any(update.signer != self._node.id for update, _ in arrivals)
         self._num_lone_rounds = 0 if have_others_trained else self._num_lone_rounds + 1
         disagrees = self._meter.measure(have_others_trained=have_others_trained)
         if disagrees is not None:
@@ -76,26 +75,14 @@ class DriftCorrection:
         elif self._drift is None:
             self._drift = Drift(self._outer, self._scratch_folder)
         else:
-            self._drift.cancel(total_weight=sum(map(self._estimate_weight, arrivals)))
+            self._drift.cancel(total_weight=sum(weight for _, weight in arrivals) / WEIGHT_ONE)
 
     def record_update(self, result: RoundResult) -> RoundResult:
         """Note what this worker sends. Return the update with a flag that tells the others whether it disagrees."""
-        self._own_weight = result.weight / WEIGHT_ONE
-        # A guest's update is merged a pool later or never. Expecting it at once would make it look as if the others had
-        # undone it, so a guest compares its updates with all that is merged.
-        if self._node.role != "guest":
-            self._meter.record_update(result)
+        self._meter.record_update(result)
         if self._drift is not None:
             self._drift.record_update(result)
         return replace(result, disagrees=self._disagrees)
-
-    def _estimate_weight(self, arrival: Term) -> float:
-        """Return the total weight of the updates in `arrival`. Each in a pool weighs about as this worker's do."""
-        update, weight = arrival
-        if update.pool is None:
-            return weight / WEIGHT_ONE
-        # The weights of one guest's updates in a pool add up to at most 1.
-        return weight / WEIGHT_ONE * sum(min(1.0, count * self._own_weight) for count in update.counts.values())
 
     def _do_others_disagree(self, records: RecordSet) -> bool:
         """Return whether the latest update of another member disagrees, even if that member has left."""

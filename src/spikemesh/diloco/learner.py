@@ -206,7 +206,7 @@ class Learner:
     def end_round(self, participation: Participation, *, is_guest: bool = False) -> EndedRound:
         """Start the next round, and return the one that has ended. Pass it to `compute_update`.
 
-        A guest's update has no buffers and is never dense, because a sealer would reject either.
+        A guest's update is never dense, because a sealer would reject it.
         """
         self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
@@ -214,7 +214,7 @@ class Learner:
         inner_state = self.model.state(copy=self.mirror is not None)
         ended = EndedRound(
             participation=participation,
-            summary=summary._replace(buffers=b"") if is_guest else summary,
+            summary=summary,
             step=self.step,
             num_tokens=self.round_tokens,
             is_dense=self.is_finishing and not is_guest,  # No round follows that could send the rest.

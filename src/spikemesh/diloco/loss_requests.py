@@ -1,7 +1,7 @@
 """Let other threads have a loss measured in the training loop's thread, which alone may touch the model.
 
-The thread that publishes a round needs losses to check its update, and the sealer of an attached model needs losses and
-gradients to screen its guests' updates. Such a thread calls `ask` or `run`, and blocks until the loop calls `answer`.
+The thread that publishes a round needs losses to check its update. It calls `ask`, and blocks until the loop calls
+`answer`.
 """
 
 from __future__ import annotations
@@ -9,19 +9,16 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, wait
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from concurrent.futures import Future
+from typing import Any, NamedTuple
 
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.system.process import INTERRUPT_POLL_S
 
-T = TypeVar("T")
-
 
 class _Request(NamedTuple):
-    measure: Callable[[], Any]
-    result: Future[Any]
+    theta: Vector
+    result: Future[float | None]
 
 
 class LossRequests:
@@ -43,26 +40,13 @@ class LossRequests:
 
     def ask(self, theta: Vector) -> float | None:
         """From another thread, wait for the loss of the weights `theta`. Return None if it cannot be measured."""
-        return self.run(partial(self._measure_loss, theta))
-
-    def run(self, measure: Callable[[], T], timeout_s: float | None = None) -> T | None:
-        """From another thread, have the loop call `measure`, and return the result.
-
-        The result is None if `measure` raises, if the loop has ended, or if it does not begin within `timeout_s`.
-        """
-        request = _Request(measure, Future())
+        request = _Request(theta, Future())
         with self._lock:
             if self._is_closed:
                 return None
             self._requests.append(request)
         self._has_news.set()
-        if not wait([request.result], timeout_s).done:
-            with self._lock:
-                if request in self._requests:  # Otherwise the loop is measuring already.
-                    self._requests.remove(request)
-                    return None
-        result: T | None = request.result.result()
-        return result
+        return request.result.result()
 
     # --- In the loop's thread
 
@@ -71,7 +55,7 @@ class LossRequests:
         while (request := self._take_request()) is not None:
             result = None
             try:
-                result = request.measure()
+                result = self._measure_loss(request.theta)
             finally:
                 request.result.set_result(result)
 

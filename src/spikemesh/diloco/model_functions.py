@@ -1,7 +1,7 @@
 """What a run can do with an attached model, whose code only the user's training script has. This needs no torch.
 
 A node receives all that it knows about its model as a `ModelFunctions`. `ATTACHED_MODEL` cannot evaluate, sample or
-load the model. Inside the script, `attach` adds the functions with which a sealer screens its guests' updates.
+load the model.
 """
 
 from __future__ import annotations

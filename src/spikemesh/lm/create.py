@@ -150,7 +150,9 @@ def create_requested_run(
     if is_attached_source(source):
         if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
             raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
-        continue_attached_run(folder, source, name=request.name, node_options=network, public=request.public)
+        if request.public:
+            raise ValueError(f"{source} is trained with `attach`, which works only in private runs")
+        continue_attached_run(folder, source, name=request.name, node_options=network)
         return None
     model = PretrainedModel.read(source, request.preset, request.overrides)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)

@@ -365,7 +365,7 @@ def _make_pooling_model(
 
 def _describe_missing_pooling() -> Notice:
     text = "this sealer cannot compute the model's loss, so it does not take the updates of this public run's guests"
-    hint = "Start it from the run's training script, and pass `sample_loss` to `spikemesh.attach`."
+    hint = "Install the version of spikemesh that the run was created with."
     return Notice.warning(Code.SEALER_LACKS_LOSS, text, hint=hint)
 
 

@@ -365,7 +365,6 @@ loop.attach(sys.argv[1])
     [
         ({"sync_every": 0}, "sync_every"),
         ({"topk_fraction": 25}, "topk_fraction"),
-        ({"public": True}, "needs `sample_loss`"),
         ({"buckets": "shared"}, "list of buckets"),
         ({"options": {"port": 1}}, "port"),
         ({"folder": "elsewhere"}, "only to a ticket"),

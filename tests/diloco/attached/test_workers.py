@@ -180,6 +180,19 @@ def test_different_model_is_refused(tmp_path: Path, make: Callable[[], nn.Module
 
 
 @pytest.mark.long
+def test_attached_model_stays_out_of_public_runs(tmp_path: Path) -> None:
+    bucket = tmp_path / "bucket"
+    public = spikemesh.create(tmp_path / "public", preset="tiny", buckets=[bucket], public=True)
+    with pytest.raises(ModelMismatch, match="is public"):
+        Loop().attach(public.ticket, folder=tmp_path / "guest", buckets=[bucket])
+
+    Loop().attach(tmp_path / "private").close()
+    with pytest.raises(ValueError, match="only in private runs"):
+        spikemesh.create(tmp_path / "continued", init_from=tmp_path / "private", public=True)
+    assert not (tmp_path / "guest").exists() and not (tmp_path / "continued").exists()
+
+
+@pytest.mark.long
 def test_base_model_may_be_loaded_in_half_precision(tmp_path: Path) -> None:
     for dtype in (torch.float32, torch.bfloat16, torch.float16):
         Loop(make_full_model(width=64).to(dtype)).attach(tmp_path).close()

@@ -13,7 +13,6 @@ Modules:
     tensors: Lists a model's trainable parameters, frozen parameters and buffers.
     model: Reads, writes and evaluates the model, on all ranks of `torch.distributed`.
     local_model: Gives the learner the model, its buffers and its held-out loss.
-    screening: Gives a sealer the gradients and losses with which it screens its guests' updates.
     buffers: Loads and publishes the buffers that the run shares.
     local_state: Watches and saves the tensors that it does not share.
     arrays: Converts tensors of any dtype and layout.

@@ -31,7 +31,6 @@ class AttachedLocalModel(LocalModel):
 
     Attributes:
         learner: The learner of this model.
-        weights: Its trainable parameters.
         node: The node that the model trains for. Replace it if the node restarts with a new key.
         digest: The hash of the merged weights and buffers that were loaded at the start, or by `load_merged_model`.
     """
@@ -51,9 +50,9 @@ class AttachedLocalModel(LocalModel):
         masks = {name: torch.from_numpy(mask) for name, mask in unpack_masks(genesis, session.initial_weights).items()}
         for name, mask in masks.items():
             model.write_mask(name, mask)
-        self.weights = AttachedWeights(model, masks)
-        self._mirror = Mirror(self.weights, theta)
-        multipliers = zip(self.weights.spans.values(), find_lr_multipliers(model), strict=True)
+        self._weights = AttachedWeights(model, masks)
+        self._mirror = Mirror(self._weights, theta)
+        multipliers = zip(self._weights.spans.values(), find_lr_multipliers(model), strict=True)
         outer = OuterOptimizer(
             self._mirror,
             OuterConfig.from_run(genesis.outer),
@@ -79,7 +78,7 @@ class AttachedLocalModel(LocalModel):
             step=self._local.step,
         )
         self._first_step = self._local.step
-        self._initial_hash = self.weights.compute_hash()
+        self._initial_hash = self._weights.compute_hash()
 
     @property
     def has_stepped(self) -> bool:
@@ -88,15 +87,13 @@ class AttachedLocalModel(LocalModel):
 
     def has_changed(self) -> bool:
         """Before the first step, return whether anything but the run has changed the weights."""
-        return self.weights.compute_hash() != self._initial_hash
+        return self._weights.compute_hash() != self._initial_hash
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         self._local.check()
         # The run's limit holds for `sync_every` steps at the initial learning rate, so scale it by both.
         num_rounds = max(num_steps, self.learner.round_length.num_steps) / self._config.sync_every
         max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
-        if self.node.role == "guest":  # A sealer screens a guest's update, but cannot screen its buffers.
-            return RoundSummary(max_change)
         return RoundSummary(max_change, self._buffers.collect_changes().encode())
 
     def compute_loss(self, theta: Vector) -> float:
@@ -113,7 +110,7 @@ class AttachedLocalModel(LocalModel):
             self._buffers.load(replica)
         self._peak_lr = max(self._peak_lr, find_peak_lr(self._model.optimizers))
         if not self.has_stepped:
-            self._initial_hash = self.weights.compute_hash()
+            self._initial_hash = self._weights.compute_hash()
 
     def note_update(self, result: RoundResult, step: int) -> None:
         if result.is_clipped and not self._has_clipped:

@@ -19,7 +19,6 @@ Autocast caches low-precision copies of the weights, so a write clears that cach
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
@@ -31,26 +30,13 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.optim import Optimizer
 
 from spikemesh.diloco.attached.arrays import describe_buffer, has_same_bits, to_array, to_layout
-from spikemesh.diloco.attached.module_state import preserve_module_state, read_gradient, set_gradients_aside
+from spikemesh.diloco.attached.module_state import preserve_module_state
 from spikemesh.diloco.attached.spare_memory import copy_to_spare_memory
 from spikemesh.diloco.attached.tensors import ModelTensors
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.utils.coordinates import BufferSpec
 
-Operation = Literal[
-    "read",
-    "write",
-    "mask",
-    "buffer",
-    "stash",
-    "unstash",
-    "evaluate",
-    "losses",
-    "gradient",
-    "remember",
-    "reset",
-    "release",
-]
+Operation = Literal["read", "write", "mask", "buffer", "stash", "unstash", "evaluate", "remember", "reset", "release"]
 
 SAMPLED_VALUES = 256
 
@@ -60,24 +46,18 @@ class AttachedModel:
 
     Args:
         evaluate: Returns the model's held-out loss.
-        sample_loss: Returns the differentiable loss on the batch that a seed selects.
 
     Attributes:
         has_cuda_graph: Whether a CUDA graph takes the optimizers' steps, and so relies on the addresses of their state.
     """
 
     def __init__(
-        self,
-        module: nn.Module,
-        optimizers: Sequence[Optimizer],
-        evaluate: Callable[[], float | Tensor] | None,
-        sample_loss: Callable[[int], Tensor] | None = None,
+        self, module: nn.Module, optimizers: Sequence[Optimizer], evaluate: Callable[[], float | Tensor] | None
     ) -> None:
         self.module = module
         self.optimizers = optimizers
         self.has_cuda_graph = False
         self._evaluate = evaluate
-        self._sample_loss = sample_loss
         self._sharded_modules = [child for child in module.modules() if isinstance(child, FSDPModule)]
         self._reshard()
         self.tensors = ModelTensors.from_model(module, optimizers)
@@ -95,10 +75,6 @@ class AttachedModel:
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
 
-    @property
-    def can_screen(self) -> bool:
-        return self._sample_loss is not None
-
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""
         operations: dict[Operation, Callable[..., object]] = {
@@ -109,8 +85,6 @@ class AttachedModel:
             "stash": lambda _: self.stash(),
             "unstash": lambda _: self.unstash(),
             "evaluate": lambda name: self.evaluate(with_initial_buffers=name == "initial"),
-            "losses": lambda seeds: self.compute_losses(_parse_seeds(seeds)),
-            "gradient": lambda seeds: self.compute_gradient(_parse_seeds(seeds)),
             "remember": lambda _: self.remember_initial_buffers(),
             "reset": lambda _: self.reset_training_state(),
         }
@@ -296,49 +270,6 @@ class AttachedModel:
         except (TypeError, ValueError, RuntimeError) as error:
             raise TypeError(f"evaluate must return the held-out loss as one number, got {loss!r:.100}") from error
 
-    def compute_losses(self, seeds: Sequence[int]) -> list[float]:
-        """Return the user's `sample_loss` for each seed, without affecting the training that it interrupts."""
-        self._command("losses", " ".join(map(str, seeds)))
-        with self._preserve_training_state(), torch.no_grad():
-            losses = [float(self._call_sample_loss(seed)) for seed in seeds]
-        self._reshard()
-        return losses
-
-    def compute_gradient(self, seeds: Sequence[int]) -> dict[str, Tensor]:
-        """Return the mean gradient of `sample_loss` for each trainable parameter, on the CPU.
-
-        This uses `backward`, because FSDP2 and reentrant checkpointing do not support `torch.autograd.grad`.
-        """
-        self._command("gradient", " ".join(map(str, seeds)))
-        self._reshard()  # Only then does an FSDP2 module list the parameters that receive the gradients.
-        with self._preserve_training_state(), set_gradients_aside(self.module), torch.enable_grad():
-            for seed in seeds:
-                loss = self._call_sample_loss(seed)
-                if not loss.requires_grad:
-                    raise TypeError("sample_loss must return a loss that has a gradient. Remove no_grad() or detach()")
-                (loss / len(seeds)).backward()  # type: ignore[no-untyped-call]
-            return {name: read_gradient(parameter) for name, parameter in self.trainable.items()}
-
-    def _call_sample_loss(self, seed: int) -> Tensor:
-        assert self._sample_loss is not None
-        # Two weights are compared with the same seed, and must then also get the same dropout masks and noise.
-        torch.default_generator.manual_seed(seed)
-        for gpu in self._find_gpus():
-            torch.cuda.default_generators[gpu.index].manual_seed(seed)
-        loss = self._sample_loss(seed)
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
-            raise TypeError(f"sample_loss must return the loss as a tensor with one number, got {loss!r:.100}")
-        return loss
-
-    @contextmanager
-    def _preserve_training_state(self) -> Iterator[None]:
-        """Let the model run in its current mode on copies of its buffers, and restore them and the random state."""
-        with preserve_module_state(self.module), torch.random.fork_rng(self._find_gpus()):
-            for buffer in (*self.tensors.buffers.values(), *self.tensors.transients.values()):
-                if buffer.has_values:  # A layer such as BatchNorm changes its buffers in place.
-                    setattr(buffer.module, buffer.attribute, buffer.tensor.detach().clone())
-            yield
-
     def _find_gpus(self) -> list[torch.device]:
         return [*{parameter.device for parameter in self._parameters.values() if parameter.is_cuda}]
 
@@ -379,10 +310,6 @@ def _zero_state(optimizer: Optimizer) -> None:
         for value in state.values():
             if isinstance(value, Tensor):
                 value.zero_()
-
-
-def _parse_seeds(text: str) -> list[int]:
-    return [int(word) for word in text.split()]
 
 
 def _get_shard(tensor: Tensor) -> Tensor:

@@ -25,7 +25,6 @@ from spikemesh.diloco.attached.hooks import REPLAY_HINT
 from spikemesh.diloco.attached.local_model import AttachedLocalModel
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.pacing import Pacer
-from spikemesh.diloco.attached.screening import AttachedScreener
 from spikemesh.diloco.attached.start import Settings, check_arguments, create_or_resume, is_ticket, join, read_ticket
 from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.attached.training import AttachedTraining, Service
@@ -72,8 +71,7 @@ class AttachedNode:
     def __init__(self, model: AttachedModel, run: str | Path, folder: Path | None, settings: Settings) -> None:
         check_arguments(run, folder, settings.node_options)
         self._settings = settings
-        screener = AttachedScreener(model) if model.can_screen else None
-        self._training = AttachedTraining(describe_model(model), settings.sync_every, screener)
+        self._training = AttachedTraining(describe_model(model), settings.sync_every)
         self._step_log = StepLog()
         self._has_reported_failure = False
         self._is_closing = False
@@ -102,10 +100,6 @@ class AttachedNode:
         round_length = self._training.make_round_length(service.session.node.ledger.genesis)
         self._model = AttachedLocalModel(model, service.session, round_length)
         self.learner = self._model.learner
-        if self._training.screener is not None:
-            node = service.session.node
-            is_needed = node.ledger.genesis.is_public and node.role == "sealer"
-            self._training.screener.start(self.learner, self._model.weights, is_needed=is_needed)
         self._training.learner = self.learner
         self._start_hook(service)
 
@@ -245,8 +239,6 @@ class AttachedNode:
         self._is_closing = True
         if ending is Ending.ABANDONED or learner.has_evaluation_failed:
             learner.can_evaluate = False
-        if ending is not Ending.FINISHED and self._training.screener is not None:
-            self._training.screener.stop()
         learner.round_tokens += self._step_log.take_report().num_tokens  # They were logged after the last step.
         try:
             if not self._model.has_stepped and self._model.has_changed():

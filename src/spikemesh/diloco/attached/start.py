@@ -13,7 +13,6 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -67,7 +66,6 @@ class Settings(BaseConfig, frozen=True, kw_only=True):
     node_options: dict[str, Any]
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)]
     max_change: Annotated[float, Meta(gt=0, le=1e30)] | None
-    public: bool
 
 
 def create_or_resume(
@@ -132,7 +130,7 @@ def _create_run(folder: RunFolder, model: AttachedModel, description: ModelDescr
     data = write_tensors(arrays | {INITIAL_WEIGHTS_KEY: theta})
     name = folder.path.absolute().name
     options = settings.node_options
-    write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), options, public=settings.public)
+    write_run_folder(folder, name, fields, lambda store: store.blobs.put(data), options, public=False)
 
 
 def _read_initial_weights(model: AttachedModel, masks: Mapping[str, Tensor]) -> Floats:
@@ -160,10 +158,7 @@ def join(
 
 
 def _start_node(run: str | Path, folder: Path | None, training: AttachedTraining, settings: Settings) -> NodeThread:
-    functions = ATTACHED_MODEL
-    if training.screener is not None:
-        functions = replace(functions, make_pooling_model=training.screener.make_pooling_model)
-    plan = prepare_join(run, folder, settings.node_options, lambda *_: training, model=functions)
+    plan = prepare_join(run, folder, settings.node_options, lambda *_: training, model=ATTACHED_MODEL)
     return NodeThread(plan, log_notice, owner_call="close() on the Swarm from `attach`")
 
 

@@ -36,7 +36,6 @@ def attach(
     *,
     sync_every: int | Literal["auto"] = "auto",
     evaluate: Callable[[], float | Tensor] | None = None,
-    sample_loss: Callable[[int], Tensor] | None = None,
     workers: int = 1,
     pace_timeout_s: float | None = None,
     exit_timeout_s: float = 60.0,
@@ -45,7 +44,6 @@ def attach(
     options: Mapping[str, object] = {},
     topk_fraction: float = 0.25,
     max_change: float | None = None,
-    public: bool = False,
 ) -> Swarm:
     """Train `model` together with other workers, in your own training loop.
 
@@ -71,9 +69,6 @@ def attach(
         evaluate: Returns the model's loss on a small, fixed held-out batch. With it, an update that clearly harms the
             merged model is withheld, and a merged model that is clearly worse than its best is reported. It is called
             three times per round and while `close` waits, in your thread, in evaluation mode and without gradients.
-        sample_loss: Takes a random seed, and returns the differentiable loss on the batch that the seed selects, from
-            data that guests cannot predict. A sealer of a public run screens its guests' updates with it. It is called
-            24 times per pool, in your thread. Your gradients, buffers and torch's random state are restored afterward.
         workers: The size of a group that starts and ends together. A run without updates then waits for that many
             directly connected workers. A worker that gets more than a round ahead waits for the slower ones, inside
             `optimizer.step()`. Each worker also waits for the others on exit, except after an error.
@@ -86,13 +81,13 @@ def attach(
         topk_fraction: For a new run, the fraction of the parameters that each update sends.
         max_change: For a new run, the largest plausible root-mean-square change of the weights in one round. A larger
             update is withheld. This also sets the numeric range of updates. The default follows from the learning rate.
-        public: For a new run, whether anybody may contribute as a guest. This needs `sample_loss`.
 
     Returns:
         The connection to the run. Use it in a `with` statement, or call its `close` method.
 
     Raises:
-        ModelMismatch: If the run trains another architecture or has another base model. The model is not changed.
+        ModelMismatch: If the run is public, trains another architecture or has another base model. The model is not
+            changed.
         TicketError: If the ticket is invalid or has no invite.
         PeerUnreachable: If the run cannot be downloaded from the ticket's peers or buckets.
         StoreBusy: If another process is using the folder.
@@ -119,10 +114,6 @@ def attach(
         raise ValueError(f"expected a folder or a ticket, got {run!r}. A run has a ticket only while a worker runs")
     if evaluate is not None and not callable(evaluate):
         raise ValueError(f"expected `evaluate` to be a function that returns the held-out loss, got {evaluate!r:.80}")
-    if sample_loss is not None and not callable(sample_loss):
-        raise ValueError(f"expected `sample_loss` to be a function from a seed to a loss, got {sample_loss!r:.80}")
-    if public and sample_loss is None:
-        raise ValueError("a public run needs `sample_loss`, with which its sealers screen the updates of guests")
     settings = Settings(
         sync_every=sync_every,
         workers=workers,
@@ -131,7 +122,6 @@ def attach(
         node_options={**options, "bucket": normalize_bucket_urls(buckets), "train": True},
         topk_fraction=topk_fraction,
         max_change=max_change,
-        public=public,
     )
     folder_path = None if folder is None else Path(folder)
     first_choice = next(iter_folders(run, folder_path)).resolve()
@@ -139,7 +129,7 @@ def attach(
         swarm._close_if_abandoned(model, first_choice)
     if is_attached(model):
         raise ValueError("this model is attached already. Call close() on its Swarm first")
-    attached = AttachedModel(model, optimizers, evaluate, sample_loss)
+    attached = AttachedModel(model, optimizers, evaluate)
     return Swarm(attached, first_choice, lambda: AttachedNode(attached, run, folder_path, settings))
 
 
@@ -280,8 +270,7 @@ class Swarm:
 
         Args:
             name: Create a separate invite with this name, which can later be banned on its own. Only rank 0 of the
-                run's creator can do that. By default, the ticket carries this worker's own invite, or none if the run
-                is public.
+                run's creator can do that. By default, the ticket carries this worker's own invite.
         """
         if name is not None:
             return self.run.invite(name)

@@ -11,7 +11,6 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal, NamedTuple
 
-from spikemesh.diloco.attached.screening import AttachedScreener
 from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.learner import Learner
@@ -45,7 +44,6 @@ class AttachedTraining:
     """A `run.join.Training` for the user's own loop.
 
     Attributes:
-        screener: Lets the node pool guests' updates. It is None if the user has not passed `sample_loss`.
         learner: Set by the user's thread, once the model has the run's weights.
         service: Set by the node's thread, once it has caught up with the run. The node replaces it if it restarts with
             a new key, because a copy of its folder is using the old one.
@@ -53,12 +51,9 @@ class AttachedTraining:
 
     usage = None  # Only the user knows what the loop needs.
 
-    def __init__(
-        self, description: ModelDescription, sync_every: int | Literal["auto"], screener: AttachedScreener | None
-    ) -> None:
+    def __init__(self, description: ModelDescription, sync_every: int | Literal["auto"]) -> None:
         self.description = description
         self._sync_every = sync_every
-        self.screener = screener
         self.learner: Learner | None = None
         self.service: Service | None = None
 

@@ -34,10 +34,10 @@ class AttachedWeights:
         self._masks = masks
         self.is_float32 = all(values.dtype == torch.float32 for values in model.trainable.values())
         self.spans: dict[str, slice] = {}
-        self._size = 0
+        start = 0
         for name, size in count_weights(model, masks).items():
-            self.spans[name] = slice(self._size, self._size + size)
-            self._size += size
+            self.spans[name] = slice(start, start + size)
+            start += size
 
     def read_into(self, values: Floats) -> None:
         for name, span in self.spans.items():
@@ -70,14 +70,6 @@ class AttachedWeights:
             values = read_flat(self._model, name, self._masks)
             hasher.update(values.to(torch.float32, copy=True).numpy().view(np.uint8).data)
         return hasher.digest()
-
-    def flatten(self, tensors: Mapping[str, Tensor]) -> Floats:
-        """Return one CPU tensor per trainable parameter, such as its gradient, as a vector [A]."""
-        flat = np.empty(self._size, np.float32)
-        for name, span in self.spans.items():
-            values = tensors[name][self._masks[name]] if name in self._masks else tensors[name].flatten()
-            flat[span] = values.float().numpy()
-        return flat
 
     def _write(self, name: str, values: Tensor) -> None:
         shape = self._model.trainable[name].shape
