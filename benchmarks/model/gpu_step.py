@@ -29,7 +29,13 @@ from benchmarks import ROOT
 from benchmarks.common.report import Report
 from benchmarks.model.quality_parts.corpora import Books
 from benchmarks.model.support import gpt2_step
-from benchmarks.model.support.gpu_counter import Costs, count_peak_bytes, count_step, extrapolate_costs
+from benchmarks.model.support.gpu_counter import (
+    Costs,
+    count_optimizer_flops,
+    count_peak_bytes,
+    count_step,
+    extrapolate_costs,
+)
 from benchmarks.model.support.gpu_speed import T4, KernelCounts, add_costs, plan_for_t4
 from benchmarks.model.support.host_waits import report_host_waits
 from benchmarks.model.support.kernel_counts import Estimate, count_launch, estimate_step
@@ -141,6 +147,9 @@ def report_preset(report: Report, preset: str, books: Books | None) -> None:
         report.at_most(name, plan.estimate_bytes(config, train_config), "bytes", target=TARGETS.get(name), note=note)
         if plan.fused:
             report.record(f"{prefix}.memory.live", count_peak_bytes(config, train_config, plan), "bytes", note=note)
+            total = add_costs(costs.values())
+            share = count_optimizer_flops(config, train_config, plan) / (total.half_flops + total.float_flops)
+            report.record(f"{prefix}.flops.optimizer_share", share, "fraction", note=note)
 
 
 def report_baseline(report: Report, books: Books | None) -> None:

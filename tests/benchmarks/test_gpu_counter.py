@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -16,7 +15,7 @@ from torch import Tensor
 from benchmarks.common.report import RESULTS
 from benchmarks.model.gpu_step import PRESETS, SPEEDS_PATH, format_speeds
 from benchmarks.model.support.gpt2_step import NUM_LAYERS, WIDTH, count_gpt2_step, list_shapes
-from benchmarks.model.support.gpu_counter import OperationCounter, count_step, extrapolate_costs
+from benchmarks.model.support.gpu_counter import OperationCounter, count_optimizer_flops, count_step, extrapolate_costs
 from benchmarks.model.support.gpu_speed import T4, Cost, add_costs
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
 from spikemesh.diloco.outer import OuterConfig
@@ -102,21 +101,27 @@ def test_counted_step_is_that_of_the_trainer() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("fused", [False, True])
-def test_extrapolation_equals_a_whole_count_without_bitsandbytes(fused: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_extrapolation_equals_a_whole_count(fused: bool) -> None:
     """The last micro-batch is smaller than the others."""
-    monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     config = CONFIG.replace(num_layers=4)
     if not fused:  # These parts have many different operators, each of which is slow at first.
         config = config.replace(fast_weight_heads=0, copy_length=0)
-    train_config = TRAIN_CONFIG.replace(batch_size=7, seq_len=2, moment_bits=8, tbptt_sequences=2)
+    train_config = TRAIN_CONFIG.replace(batch_size=7, seq_len=2, optimizer="muon", tbptt_sequences=2)
     plan = DevicePlan(precision="fp16", micro_batch=2, checkpointing=fused, fused=fused)
     expected = count_step(config, train_config, plan).costs
     actual = extrapolate_costs(config, train_config, plan)
     assert actual.keys() == expected.keys()
     for name, cost in expected.items():
         assert [*actual[name]] == pytest.approx([*cost]), name
-    num_weights = config.layout.num_synapses - config.vocab_size * config.d_embedding  # The head keeps float32 moments.
-    assert expected["bitsandbytes.adam"].traffic_bytes == pytest.approx(16 * num_weights, rel=0.01)
+
+
+def test_muon_adds_the_counted_products_and_never_waits_for_the_device() -> None:
+    config = CONFIG.replace(num_layers=1)
+    train_config = TRAIN_CONFIG.replace(optimizer="muon")
+    with_adamw = add_costs(count_step(config, TRAIN_CONFIG, PLAN).costs.values())
+    with_muon = add_costs(count_step(config, train_config, PLAN).costs.values())
+    assert with_muon.half_flops - with_adamw.half_flops == count_optimizer_flops(config, train_config, PLAN) > 0
+    assert with_muon.synchronizations == with_adamw.synchronizations
 
 
 @pytest.mark.parametrize(("has_triton", "kernels"), [(True, {"neurons.forward", "neurons.backward"}), (False, set())])

@@ -97,6 +97,19 @@ def _take_step(model: SpikingLM, optimizer: InnerOptimizer, train_config: TrainC
     _ = meter.mean_rate
 
 
+def count_optimizer_flops(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> int:
+    """Return the floating-point operations of the matrix products in one step of the optimizer. AdamW has none."""
+    with torch.device("meta"):
+        model = SpikingLM(config)
+    optimizer = make_optimizer(model, train_config, replace(plan, device="meta"))
+    for values in model.parameters():
+        values.grad = torch.empty_like(values)
+    with OperationCounter() as counter:
+        optimizer.step(train_config.learning_rate)
+    total = add_costs(counter.costs.values())
+    return total.half_flops + total.float_flops
+
+
 def count_peak_bytes(config: ModelConfig, train_config: TrainConfig, plan: DevicePlan) -> int:
     """Return the peak of live tensors in a step of two micro-batches. The second has the gradients of the first.
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes
+from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes, count_step
 from benchmarks.model.support.gpu_speed import plan_for_t4
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.layers import compiled, copy_head
@@ -108,13 +108,14 @@ def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -
         count_peak_bytes(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
 
 
-def test_estimate_matches_the_memory_that_8_bit_moments_save() -> None:
+@pytest.mark.parametrize("precision", ["fp32", "fp16"])
+def test_estimate_covers_the_memory_of_muon(precision: str) -> None:
+    """The batch is so small that the peak comes in the optimizer's step."""
     config = FULL_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1)
-    plan = DevicePlan(device="meta", micro_batch=1)
-    train_configs = [TrainConfig(batch_size=1, seq_len=2, moment_bits=bits) for bits in (32, 8)]
-    full, compact = (count_peak_bytes(config, train_config, plan) for train_config in train_configs)
-    estimates = [plan.estimate_bytes(config, train_config) for train_config in train_configs]
-    assert compact / full < 0.8 and estimates[1] / estimates[0] == pytest.approx(compact / full, rel=0.05)
+    train_config = TrainConfig(batch_size=1, seq_len=2, optimizer="muon")
+    plan = DevicePlan(device="meta", precision=precision, micro_batch=1)
+    peak_bytes = count_step(config, train_config, plan, has_triton=False).peak_bytes
+    assert peak_bytes <= plan.estimate_bytes(config, train_config) < 1.35 * peak_bytes
 
 
 @pytest.mark.long
@@ -177,5 +178,5 @@ def test_estimate_matches_the_activations_on_a_cpu(changes: dict[str, int], chec
     model = SpikingLM(config)
     with OperationCounter("cpu") as counter:
         accumulate_gradients(model, Batch(torch.zeros(2, 257, dtype=torch.int64)), plan)
-    estimate = plan.estimate_bytes(config, train_config) - estimate_moment_bytes(config.layout, 32)
+    estimate = plan.estimate_bytes(config, train_config) - estimate_moment_bytes(config.layout, train_config)
     assert estimate == pytest.approx(counter.peak_bytes, rel=0.1)

@@ -67,8 +67,9 @@ def test_muon_changes_only_the_steps_of_the_matrices() -> None:
     assert names == set(CONFIG.layout.matrices)
 
 
-@pytest.mark.parametrize("shape", [(24, 96), (96, 24), (3, 24, 96)])
-def test_muon_takes_nesterov_steps_of_the_configured_size(shape: tuple[int, ...]) -> None:
+@pytest.mark.parametrize(("shape", "gradient_size"), [((24, 96), 1.0), ((96, 24), 1e-9), ((3, 24, 96), 1e6)])
+def test_muon_takes_nesterov_steps_of_the_configured_size(shape: tuple[int, ...], gradient_size: float) -> None:
+    """Two of these sizes are outside the range of float16, in which the momentum is stored."""
     weights = torch.ones(shape)
     groups = {"weights": ParamGroup(lr_multiplier=2.0, weight_decay=0.5, allows_muon=True)}
     train_config = TrainConfig(optimizer="muon", muon_step_rms=0.4, swarm_beta1=0.7)
@@ -77,13 +78,24 @@ def test_muon_takes_nesterov_steps_of_the_configured_size(shape: tuple[int, ...]
     momentum = torch.zeros(shape)
     for gradient in torch.randn(3, *shape, generator=torch.Generator().manual_seed(0)):
         decayed = (1 - 0.2 * 0.5) * weights
-        weights.grad = gradient.clone()
+        weights.grad = gradient_size * gradient
         optimizer.step(0.1)
         step = decayed - weights
         momentum = 0.7 * momentum + gradient
         direction = orthogonalize(gradient + 0.7 * momentum)
         assert torch.allclose(step / step.norm(), direction / direction.norm(), atol=1e-4)
         assert 0.68 < step.square().mean().sqrt() / (0.2 * 0.4) < 1.21  # the range of the singular values
+
+
+@pytest.mark.parametrize(("optimizer", "min_ratio", "max_ratio"), [("muon", 0, 0.01), ("adamw", 0.9, 1.1)])
+def test_only_adamw_takes_full_steps_against_absent_tokens(optimizer: str, min_ratio: float, max_ratio: float) -> None:
+    """This is why only AdamW needs `floor_second_moments`. The text lacks the second half of the vocabulary."""
+    head = torch.zeros(32, 256)
+    groups = {"head": ParamGroup(1.0, 0.0, allows_muon=True)}
+    head.grad = torch.randn(head.shape, generator=torch.Generator().manual_seed(0))
+    head.grad[:, 128:] *= 0.001
+    InnerOptimizer({"head": head}, groups, TrainConfig(optimizer=optimizer)).step(0.01)
+    assert min_ratio < head[:, 128:].norm() / head[:, :128].norm() < max_ratio
 
 
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
@@ -95,6 +107,7 @@ def test_state_has_the_estimated_size_and_resumes_bit_for_bit(optimizer: str) ->
     state: dict[str, Any] = first.save()
     num_bytes = sum(values.nbytes for key, values in state.items() if key != "inner.counters")
     assert num_bytes == estimate_moment_bytes(CONFIG.layout, first.train_config)
+    assert write_tensors(first.optimizer.state(copy=True)) == write_tensors(state)
     resumed.optimizer.load_state({key: SlicesOnly(values) for key, values in state.items()})
     assert np.array_equal(first.train([3, 4]), resumed.train([3, 4]))
 
@@ -112,8 +125,8 @@ def test_invalid_state_is_rejected() -> None:
     state = learner.save()
     for bad_state, reason in (
         (Learner("adamw").save(), "another run"),
-        (state | {"inner.exp_avg": state["inner.exp_avg"][:-1]}, "another run"),
-        (state | {"inner.exp_avg": state["inner.exp_avg"] + np.float32("nan")}, "non-finite"),
+        (state | {"muon.norms": state["muon.norms"][:-1]}, "another run"),
+        (state | {"muon.directions": state["muon.directions"] + np.float16("nan")}, "non-finite"),
         (state | {"inner.counters": np.array([-1, 0])}, "negative"),
     ):
         with pytest.raises(InvalidData, match=reason):

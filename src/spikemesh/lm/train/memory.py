@@ -30,8 +30,10 @@ PROCESS_BYTES = 330_000_000
 """The memory of a worker's process with torch loaded and no model."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
-MOMENT_BYTES = 4
-"""One float32 moment of one weight."""
+ADAMW_BYTES_PER_PARAMETER = 8
+"""AdamW's two moments of one weight, in float32."""
+MUON_BYTES_PER_PARAMETER = 2
+"""Muon's momentum of one weight, in float16."""
 LOSS_BYTES_PER_LOGIT = 12
 """The backward pass of the cross-entropy holds the log-probabilities, their gradient and that of the logits."""
 
@@ -52,9 +54,12 @@ def estimate_cpu_worker_bytes(config: ModelConfig, train_config: TrainConfig) ->
 
 
 def estimate_moment_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:
-    """Return the size of the optimizer's moments, on the device or in a saved state. Muon has one, and AdamW two."""
-    num_muon_parameters = layout.num_synapses if train_config.optimizer == "muon" else 0
-    return MOMENT_BYTES * (2 * layout.num_parameters - num_muon_parameters)
+    """Return the size of the optimizer's moments, on the device or in a saved state."""
+    if train_config.optimizer != "muon":
+        return ADAMW_BYTES_PER_PARAMETER * layout.num_parameters
+    num_bytes = ADAMW_BYTES_PER_PARAMETER * (layout.num_parameters - layout.num_synapses)
+    num_bytes += MUON_BYTES_PER_PARAMETER * layout.num_synapses
+    return num_bytes + 4 * sum(matrix.num_groups for matrix in layout.matrices.values())  # the norm of each block
 
 
 def estimate_muon_temporary_bytes(layout: ModelLayout, train_config: TrainConfig) -> int:

@@ -30,8 +30,7 @@ def orthogonalize(matrices: Tensor, *, half: bool = False) -> Tensor:
         half: Whether to compute the products and the result in float16.
     """
     stacked = matrices.reshape(-1, *matrices.shape[-2:])
-    # No value exceeds about 1 after this, and those that are too small for float16 are too small to matter.
-    stacked /= torch.linalg.vector_norm(stacked, dim=(1, 2), keepdim=True) + EPSILON
+    normalize_(stacked)  # Now no value can overflow float16, and those that underflow are too small to matter.
     short_side, long_side = sorted(stacked.shape[1:])
     if half:
         result = _iterate(stacked.half())
@@ -40,6 +39,13 @@ def orthogonalize(matrices: Tensor, *, half: bool = False) -> Tensor:
     else:
         result = _iterate(stacked)
     return result.view(matrices.shape)
+
+
+def normalize_(matrices: Tensor) -> Tensor:
+    """Divide each matrix in the last two axes by its Frobenius norm, in place. Return the divisors [..., 1, 1]."""
+    norms: Tensor = torch.linalg.vector_norm(matrices, dim=(-2, -1), keepdim=True) + EPSILON
+    matrices.div_(norms)
+    return norms
 
 
 def _iterate(x: Tensor) -> Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -16,11 +16,32 @@ from torch.optim.adamw import adamw
 from spikemesh.diloco.outer.optimizer import State, check_state
 from spikemesh.diloco.staging import download
 from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.newton_schulz import orthogonalize
+from spikemesh.lm.train.newton_schulz import normalize_, orthogonalize
 from spikemesh.lm.train.param_groups import ParamGroup
 from spikemesh.swarm.codec import LazyTensor, Tensors
 
 EPSILON = 1e-8
+DTYPES: dict[torch.dtype, np.dtype[Any]] = {torch.float32: np.dtype(np.float32), torch.float16: np.dtype(np.float16)}
+
+
+class HalfMomentum:
+    """Muon's momentum of one parameter, in two bytes per weight. In float32, `10b` would not fit its memory.
+
+    Gradients are often too small for float16, so each matrix is stored divided by its Frobenius norm.
+    """
+
+    def __init__(self, parameter: Tensor) -> None:
+        self.directions = torch.zeros_like(parameter, dtype=torch.float16)
+        self.norms = parameter.new_zeros((*parameter.shape[:-2], 1, 1))
+
+    def advance(self, gradient: Tensor, beta: float) -> Tensor:
+        """Average `gradient` into the momentum. Return the Nesterov momentum, which overwrites `gradient`."""
+        momentum = self.directions * self.norms  # in float32
+        momentum.lerp_(gradient, 1 - beta)
+        gradient.lerp_(momentum, beta)
+        self.norms.copy_(normalize_(momentum))
+        self.directions.copy_(momentum)
+        return gradient
 
 
 class InnerOptimizer:
@@ -50,15 +71,24 @@ class InnerOptimizer:
         self._parameters = dict(sorted(parameters.items()))
         self._groups: dict[ParamGroup, list[str]] = {}
         self.exp_avg: dict[str, Tensor] = {}
-        """The first moment of each parameter's gradient, which is its momentum."""
         self.exp_avg_sq: dict[str, Tensor] = {}
-        """The second moments. Only the parameters that AdamW updates have them."""
+        """AdamW's first and second moments of the gradient, by parameter name."""
+        self._momenta: dict[str, HalfMomentum] = {}
+        self._vectors: dict[str, list[Tensor]] = {}
+        """For each key of `state()`, such as `adam.exp_avg`, the tensors that are concatenated under it."""
+        self._copies: dict[str, npt.NDArray[Any]] = {}
         for name, values in self._parameters.items():
             self._groups.setdefault(groups[name], []).append(name)
-            self.exp_avg[name] = torch.zeros_like(values)
-            if not self._uses_muon(groups[name]):
+            if self._uses_muon(groups[name]):
+                momentum = HalfMomentum(values)
+                self._momenta[name] = momentum
+                buffers = {"muon.directions": momentum.directions, "muon.norms": momentum.norms}
+            else:
+                self.exp_avg[name] = torch.zeros_like(values)
                 self.exp_avg_sq[name] = torch.zeros_like(values)
-        self._copies: dict[str, npt.NDArray[np.float32]] = {}
+                buffers = {"adam.exp_avg": self.exp_avg[name], "adam.exp_avg_sq": self.exp_avg_sq[name]}
+            for key, buffer in buffers.items():
+                self._vectors.setdefault(key, []).append(buffer)
         self.num_steps = 0
         self.in_swarm = False
         """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
@@ -68,8 +98,9 @@ class InnerOptimizer:
 
     def reset(self) -> None:
         """Clear the moments and the step count."""
-        for moments in (*self.exp_avg.values(), *self.exp_avg_sq.values()):
-            moments.zero_()
+        for buffers in self._vectors.values():
+            for buffer in buffers:
+                buffer.zero_()
         self.num_steps = 0
 
     def floor_second_moments(self, name: str) -> None:
@@ -103,9 +134,7 @@ class InnerOptimizer:
     def _step_muon(self, gradients: Mapping[str, Tensor], lr: float, beta1: float, weight_decay: float) -> None:
         for name, gradient in gradients.items():  # One tensor at a time, which bounds the temporary memory.
             values = self._parameters[name]
-            momentum = self.exp_avg[name]
-            momentum.lerp_(gradient, 1 - beta1)
-            nesterov_momentum = gradient.lerp_(momentum, beta1)
+            nesterov_momentum = self._momenta[name].advance(gradient, beta1)
             if weight_decay:
                 values.mul_(1 - lr * weight_decay)
             # The entries of an orthogonal matrix have a root mean square of 1 / sqrt(its longer side).
@@ -133,11 +162,6 @@ class InnerOptimizer:
             weight_decay=weight_decay,
         )
 
-    def _list_vectors(self) -> dict[str, Sequence[Tensor]]:
-        """Return the tensors that `state` concatenates under each key."""
-        vectors = {"inner.exp_avg": self.exp_avg, "inner.exp_avg_sq": self.exp_avg_sq}
-        return {key: [*moments.values()] for key, moments in vectors.items() if moments}
-
     def state(self, *, copy: bool = False) -> Tensors:
         """Return the vectors that `load_state` needs to resume bit for bit.
 
@@ -146,15 +170,16 @@ class InnerOptimizer:
         """
         counters = np.array([self.num_steps, self.in_swarm], np.int64)
         state: dict[str, npt.NDArray[Any] | LazyTensor] = {"inner.counters": counters}
-        for key, buffers in self._list_vectors().items():
+        for key, buffers in self._vectors.items():
+            dtype = DTYPES[buffers[0].dtype]
             size = sum(buffer.numel() for buffer in buffers)
             if copy:
                 if key not in self._copies:  # Writing to new memory takes several times as long, so it is reused.
-                    self._copies[key] = np.empty(size, np.float32)
+                    self._copies[key] = np.empty(size, dtype)
                 download(buffers, self._copies[key])
                 state[key] = self._copies[key]
             else:
-                state[key] = LazyTensor(np.dtype(np.float32), (size,), partial(map, _read_buffer, buffers))
+                state[key] = LazyTensor(dtype, (size,), partial(map, _read_buffer, buffers))
         return state
 
     def load_state(self, state: State) -> None:
@@ -166,7 +191,7 @@ class InnerOptimizer:
         check_state(state, {key: (vector.shape, vector.dtype.type) for key, vector in self.state().items()})
         self.num_steps, in_swarm = state["inner.counters"][0:2].tolist()
         self.in_swarm = bool(in_swarm)
-        for key, buffers in self._list_vectors().items():
+        for key, buffers in self._vectors.items():
             start = 0
             for buffer in buffers:
                 stop = start + buffer.numel()
