@@ -44,6 +44,7 @@ class Code(StrEnum):
     TIME_LIMIT_REACHED = auto()
     TRAINING_DISABLED = auto()
     NOT_ADMITTED = auto()
+    GUEST_LACKS_ADDRESS = auto()
     NEEDS_TRAINING_SCRIPT = auto()
     IDENTITY_RENEWED = auto()
     KEY_IN_USE = auto()
@@ -89,7 +90,6 @@ class Code(StrEnum):
     # Events of buckets
     BUCKET_WAS_EMPTY = auto()
     BUCKET_FAILED = auto()
-    BUCKET_SUBMISSION_FAILED = auto()
     BUCKET_OBJECT_DAMAGED = auto()
     BUCKET_OBJECT_REPAIRED = auto()
     LAST_UPLOAD_FAILED = auto()

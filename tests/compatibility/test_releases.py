@@ -30,7 +30,6 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_records, read_stored_delta
 from spikemesh.swarm.codec import (
-    Rejection,
     decode_decision,
     decode_genesis,
     decode_manifest,
@@ -40,7 +39,6 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.codec.curve import is_point_signed
-from spikemesh.swarm.sync.bucket.guests import decode_receipts
 from tests.compatibility import common
 from tests.compatibility.interface import list_interface
 from tests.hang import HANG_S, wait_until
@@ -283,27 +281,6 @@ def test_guest_continues_after_its_last_update(expected: Expected) -> None:
     new = common.read_outbox(Path("guest")).newest.body
     assert not list_damage(events)
     assert new.signer == old.signer and new.seq > old.seq and new.step > old.step
-
-
-@pytest.mark.long
-def test_sealer_screens_the_update_that_waits_in_the_bucket(expected: Expected) -> None:
-    shutil.unpack_archive("public.zip", "bucket")
-    update = common.read_outbox(Path("guest")).unsent[0].body
-    (path,) = Path("bucket").glob("*/receipts/*")
-    assert decode_receipts(path.read_bytes()).by_guest[update.signer].seq < update.seq
-    folder = RunFolder(Path("public"))
-    folder.write_config(folder.read_config().with_options({"bucket": [str(Path("bucket").absolute())]}))
-
-    def has_validated() -> bool:
-        spikemesh.open("public").sync()
-        receipt = decode_receipts(path.read_bytes()).by_guest[update.signer]
-        return receipt.seq == update.seq and receipt.state in ("queued", "judged")
-
-    with common.serve_hub():
-        wait_until(has_validated, lambda: "the sealer's receipt")
-    receipt = decode_receipts(path.read_bytes()).by_guest[update.signer]
-    # The receipt may be from before the screening. That reads random text, so it may also refuse a valid update.
-    assert {outcome.seq: outcome.rejection for outcome in receipt.outcomes}.get(update.seq) != Rejection.INVALID
 
 
 @pytest.mark.long

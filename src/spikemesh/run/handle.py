@@ -391,7 +391,7 @@ class Run:
         return self._moderate(lambda records: Rollback(find_update(records, update)), force=force, dry_run=dry_run)
 
     def sync(self) -> Outcome:
-        """Exchange updates with the peers and buckets once. On a sealer, also pool guests' updates and seal."""
+        """Exchange updates with the peers and buckets once. On a sealer, also seal."""
         from spikemesh.run.admin import commands
 
         return commands.sync(self._folder, self._model)

@@ -269,6 +269,10 @@ async def _train(session: NodeSession, worker: Worker) -> None:
             node.events.emit(Notice.info(Code.RUN_REOPENED, text, budget_tokens=records.budget_tokens))
 
 
+def _knows_an_address(folder: RunFolder) -> bool:
+    return any(peer.addresses or peer.relay_url for peer in folder.read_peers())
+
+
 async def _run_tasks(
     session: NodeSession,
     contact: Contact | None,
@@ -307,6 +311,14 @@ async def _run_tasks(
                 command = f"spikemesh join TICKET --folder {quote_path(session.folder.path)}"
                 hint = f"Ask the run's admin for a ticket with an invite, and run `{command}`."
                 node.events.emit(Notice.warning(Code.NOT_ADMITTED, text, hint=hint))
+            elif training is not None and node.role == "guest" and not _knows_an_address(session.folder):
+                text = (
+                    "a guest sends its updates directly to a sealer, but this node knows only a bucket, so it follows "
+                    "the run and does not train"
+                )
+                command = f"spikemesh join TICKET --folder {quote_path(session.folder.path)}"
+                hint = f"Ask for the ticket of a running node, or for one with an invite, and run `{command}`."
+                node.events.emit(Notice.warning(Code.GUEST_LACKS_ADDRESS, text, hint=hint))
             elif training is not None:
                 worker = await training.make_worker(session)
             group.create_task(session.write_status_forever(worker))

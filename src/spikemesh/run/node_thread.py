@@ -153,7 +153,7 @@ class NodeThread:
                 self._trained.set_result(None)
             case Code.RUN_REOPENED if self._trained.done():
                 self._trained = Future()
-            case Code.NOT_ADMITTED | Code.NEEDS_TRAINING_SCRIPT if not self._trained.done():
+            case Code.NOT_ADMITTED | Code.GUEST_LACKS_ADDRESS | Code.NEEDS_TRAINING_SCRIPT if not self._trained.done():
                 self._trained.set_exception(SpikemeshError(event.text, hint=event.hint))
 
     async def _run_until_stopped(self, work: Coroutine[None, None, None]) -> None:

@@ -97,7 +97,6 @@ async def open_node(
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Genesis, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
-    is_syncing: bool = False,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -113,7 +112,6 @@ async def open_node(
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
         is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
             one command does neither.
-        is_syncing: Whether it runs for `admin sync`, in which a sealer pools the updates that wait in its buckets.
     """
 
     def accept(genesis: Genesis) -> None:
@@ -154,8 +152,6 @@ async def open_node(
                     events.emit(_describe_missing_pooling())
                 elif is_sealer and (warning := check_pooling(folder.path, genesis, config=config)) is not None:
                     events.emit(warning)
-            elif is_syncing and genesis.is_public and buckets:  # The text is loaded only if an update waits.
-                pooling = await asyncio.to_thread(_make_pooling_model, model, genesis, config, is_sealer=False)
             make_scorer = model.make_scorer if is_serving else None
             node = Node(
                 identity=identity,

@@ -166,7 +166,7 @@ class Node:
         self.backends: list[SyncBackend] = [self.gossip]
         """The sync backends. Add any others before calling `run`."""
         self.buckets: list[BucketBackend] = []
-        self.submitter = Submitter(self.context, self.backends, lambda: self.role == "guest")
+        self.submitter = Submitter(self.context, self.gossip.submit, lambda: self.role == "guest")
         self.handler = Service(self.context, self.gossip, self.peers, transport)
 
     @property

@@ -31,7 +31,6 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, decode_receipts, name_submission
 from spikemesh.utils.files.scratch import Blob
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
@@ -164,7 +163,7 @@ def run_scenario(
 
 
 class Attacker:
-    """Sends messages under any key, or writes to the run's bucket if it has one.
+    """Sends messages under any key, or writes to the run's bucket if it has one. It always submits directly.
 
     As a peer, it claims to train, reports a false accumulator, and answers with junk if it lacks a blob.
 
@@ -191,7 +190,7 @@ class Attacker:
         nodes = [*self._run.nodes.values()] if nodes is None else nodes
         if self._run.bucket is not None:
             for record in records:
-                self._upload(record, f"updates/{record.id.hex()}", f"blobs/{record.body.delta_hash.hex()}")
+                self._upload(record)
             for node in nodes:
                 await node.buckets[0].sync()
             return
@@ -200,24 +199,13 @@ class Attacker:
             await self.send(0, node, replace(message, set_digest=bytes(32), accumulator_digest=bytes(32)))
 
     async def submit(self, record: Record, sealer: Node | None = None) -> Receipt | None:
-        """Submit an update once as a guest does, by default to the founder. Return its receipt, if there is one yet.
+        """Submit an update once as a guest does, by default to the founder. Return its receipt, if there is one.
 
         If the attacker does not have the signer's key, it connects with its first one.
         """
         sealer = sealer or self._run.admin
-        signer = record.body.signer
-        bucket = self._run.bucket
-        if bucket is None:
-            reply = await self.send(self._indices.get(signer, 0), sealer, Submission(record=record.wire))
-            return reply if isinstance(reply, Receipt) else None
-        data = bucket.objects.get(f"receipts/{sealer.id.hex()}")
-        receipt = None if data is None else decode_receipts(data).by_guest.get(signer)
-        if receipt is not None and receipt.seq != record.body.seq:
-            receipt = None
-        if receipt is None or receipt.state != "judged":
-            folder = name_submission(sealer.id, signer)
-            self._upload(record, f"{folder}/{UPDATE}", f"{folder}/{DELTA}")
-        return receipt
+        reply = await self.send(self._indices.get(record.body.signer, 0), sealer, Submission(record=record.wire))
+        return reply if isinstance(reply, Receipt) else None
 
     async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
         """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
@@ -285,8 +273,8 @@ class Attacker:
     def _make_proof(self, key: int) -> Proof | None:
         return None if self.invite is None else make_proof(FIRST_KEY + key, self.invite, self._run.cluster.run_id)
 
-    def _upload(self, record: Record, record_name: str, delta_name: str) -> None:
+    def _upload(self, record: Record) -> None:
         assert self._run.bucket is not None
         if record.body.delta_hash not in self.withheld:
-            self._run.bucket.put(delta_name, self._run.deltas[record.body.delta_hash])
-        self._run.bucket.put(record_name, record.wire)
+            self._run.bucket.put(f"blobs/{record.body.delta_hash.hex()}", self._run.deltas[record.body.delta_hash])
+        self._run.bucket.put(f"updates/{record.id.hex()}", record.wire)

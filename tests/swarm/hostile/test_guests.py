@@ -1,4 +1,4 @@
-"""A sealer takes only what a guest may submit, and hostile guests cost the others nothing. Directly and by bucket."""
+"""A sealer takes only what a guest may submit, and hostile guests cost the others nothing."""
 
 from __future__ import annotations
 
@@ -12,20 +12,17 @@ from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
 from spikemesh.swarm.pooling.limits import MAX_ESTABLISHED_UPDATES, MAX_NEW_KEYS
 from spikemesh.swarm.roles import pooler
-from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, name_submission
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import THETA0, describe_pool, peer_id
 from tests.support.sim.guests import SimulatedGuest
-from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
+from tests.swarm.hostile.runs import FIRST_KEY, Attacker, Run, run_scenario
 from tests.swarm.node.cluster import ROUND_TOKENS
 
 GUEST = 20
 ROUND_S = 6.0
 
-pytestmark = pytest.mark.parametrize("backend", BACKENDS)
 
-
-def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, has_budget: bool = False) -> None:
+def run_public(scenario: Callable[[Run], Awaitable[None]], *, has_budget: bool = False) -> None:
     """Run `scenario` with a sealer, and a member that has trained one round."""
 
     async def main(run: Run) -> None:
@@ -37,14 +34,14 @@ def run_public(scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, 
         for node in run.nodes.values():
             run.assert_exact_sum(node)
 
-    run_scenario(main, backend, is_public=True, has_budget=has_budget)
+    run_scenario(main, "gossip", is_public=True, has_budget=has_budget)
 
 
 async def start_guest(run: Run) -> SimulatedGuest:
     return SimulatedGuest(await run.start(GUEST, invite=None), run.model)
 
 
-def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(backend: Backend) -> None:
+def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user() -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
         await run.decide(BanKey(peer_id(FIRST_KEY)))
@@ -67,20 +64,20 @@ def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(backend: Backen
         screened = {key: found.reason for key, found in run.admin.pooler.queue.log.screened.items()}
         assert screened == {peer_id(FIRST_KEY + key): rejection for key, (_, rejection) in enumerate(cases[:-1])}
 
-    run_public(scenario, backend, has_budget=True)
+    run_public(scenario, has_budget=True)
 
 
-def test_oversized_delta_is_rejected_without_a_download(backend: Backend) -> None:
+def test_oversized_delta_is_rejected_without_a_download() -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
         record = attacker.sign(0, delta=bytes(100_000))
         attacker.withheld.add(record.body.delta_hash)
         assert await attacker.wait_for_outcomes([record]) == [Rejection.INVALID]
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
-def test_guests_delta_stays_out_of_every_store(backend: Backend) -> None:
+def test_guests_delta_stays_out_of_every_store() -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
         record = attacker.sign(0)
@@ -91,10 +88,10 @@ def test_guests_delta_stays_out_of_every_store(backend: Backend) -> None:
         await run.converge()
         assert not any(node.ledger.store.blobs.has(record.body.delta_hash) for node in run.nodes.values())
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
-def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_and_a_restart(backend: Backend) -> None:
+def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_and_a_restart() -> None:
     async def scenario(run: Run) -> None:
         attacker = Attacker(run, None)
         await run.decide(AddSealer(peer_id(1)))
@@ -106,14 +103,13 @@ def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_and_a_
         await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
         await run.stop(0)
         await run.start(0)
-        await run.cluster.clock.sleep(5)  # The sealer replaces its receipts in the bucket.
         assert await attacker.wait_for_outcomes([record, attacker.sign(0, seq=1)]) == [Rejection.COPY] * 2
         assert not run.list_pools()
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
-def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> None:
+def test_members_update_cannot_be_replayed_as_a_submission() -> None:
     """The attacker reaches the sealer first. The update would count twice, and turn the member into a guest."""
 
     async def scenario(run: Run) -> None:
@@ -124,10 +120,10 @@ def test_members_update_cannot_be_replayed_as_a_submission(backend: Backend) -> 
         await run.converge()
         assert get_visible(run.admin.ledger.records).keys() == run.honest_ids | {record.id}
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
-def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothing(backend: Backend) -> None:
+def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothing() -> None:
     async def scenario(run: Run) -> None:
         guest = await start_guest(run)
         attacker = Attacker(run, None)
@@ -139,11 +135,11 @@ def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothing(bac
         await run.cluster.wait_until(lambda: guest.num_used == 1, timeout_s=9)  # A download times out after 10 s.
         assert not run.admin.pooler.queue.log.screened
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
 @pytest.mark.long
-def test_withheld_deltas_do_not_lock_a_new_guest_out(backend: Backend) -> None:
+def test_withheld_deltas_do_not_lock_a_new_guest_out() -> None:
     """The attacker has a key for each place, and submits again whenever a download has failed."""
 
     async def scenario(run: Run) -> None:
@@ -161,12 +157,10 @@ def test_withheld_deltas_do_not_lock_a_new_guest_out(backend: Backend) -> None:
                 break
         assert run.count_pooled() == guest.num_used == 1
 
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
-def test_batch_takes_a_bounded_number_of_updates_from_each_key(
-    backend: Backend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_batch_takes_a_bounded_number_of_updates_from_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pooler, "compute_interval_s", lambda *_: 10_000.0)
 
     async def scenario(run: Run) -> None:
@@ -180,27 +174,12 @@ def test_batch_takes_a_bounded_number_of_updates_from_each_key(
         await guest.train(ROUND_S, MAX_ESTABLISHED_UPDATES + 3)
         assert run.admin.pooler.queue.num_updates == MAX_ESTABLISHED_UPDATES
 
-    run_public(scenario, backend)
-
-
-def test_junk_in_a_bucket_does_not_hide_an_established_guest(backend: Backend) -> None:
-    async def scenario(run: Run) -> None:
-        guest = await start_guest(run)
-        await guest.train(ROUND_S, 4)
-        assert run.admin.context.is_established(guest.node.id)
-        if run.bucket is not None:
-            for number in range(3000):  # These names sort before any real key.
-                folder = name_submission(run.admin.id, number.to_bytes(32))
-                run.bucket.put(f"{folder}/{UPDATE if number % 2 else DELTA}", b"junk")
-        await guest.train(ROUND_S, 2)
-        await run.cluster.wait_until(lambda: guest.num_used == 6, timeout_s=2 * ROUND_S)
-
-    run_public(scenario, backend)
+    run_public(scenario)
 
 
 @pytest.mark.parametrize("action", ["ban", "rollback", "retraction"])
 @pytest.mark.parametrize("is_closing", [False, True], ids=["queued", "closing"])
-def test_moderation_drops_waiting_work(backend: Backend, action: str, is_closing: bool) -> None:
+def test_moderation_drops_waiting_work(action: str, is_closing: bool) -> None:
     """The decision arrives while the update waits in the queue, or while its pool is being computed."""
 
     async def scenario(run: Run) -> None:
@@ -243,4 +222,4 @@ def test_moderation_drops_waiting_work(backend: Backend, action: str, is_closing
         assert run.count_pooled(record.body.signer) == (expected is None)
         assert (aggregator.remainder is None) == (expected is not None)
 
-    run_public(scenario, backend)
+    run_public(scenario)

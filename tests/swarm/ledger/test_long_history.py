@@ -104,6 +104,7 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         await mesh.connect(0)
         member = await mesh.join(1)
         guest = await mesh.join(2, invite=None)
+        await guest.bootstrap((sealer.transport.address,))  # A bucket does not carry a guest's updates.
         await mesh.clock.sleep(5.0)
         counts.clear()  # The first upload to a bucket includes the whole history.
 

@@ -31,7 +31,7 @@ from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
-from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import ROUND_S, Mesh, run_in_mesh
 
 SEALERS = (peer_id(0), peer_id(1))
 GUEST = next(number for number in range(10, 99) if rank_sealers(SEALERS, peer_id(number))[0] == peer_id(0))
@@ -39,7 +39,6 @@ GUEST = next(number for number in range(10, 99) if rank_sealers(SEALERS, peer_id
 
 
 def run_public(
-    backend: str,
     scenario: Callable[[Mesh, QuadraticModel], Coroutine[Any, Any, None]],
     genesis: Genesis = PUBLIC_GENESIS,
 ) -> None:
@@ -48,7 +47,7 @@ def run_public(
         for number in list(mesh.nodes):
             await mesh.stop(number)  # This raises the error of a node that has crashed.
 
-    run_in_mesh(backend, main, genesis=genesis)
+    run_in_mesh("gossip", main, genesis=genesis)
 
 
 async def join_guest(mesh: Mesh, model: QuadraticModel, number: int = GUEST) -> SimulatedGuest:
@@ -60,7 +59,6 @@ async def add_second_sealer(mesh: Mesh, model: QuadraticModel) -> Node:
     second = await mesh.join(1, pooling=model.pooling)
     await mesh.decide(AddSealer(second.id))
     await mesh.wait_until(lambda: second.pooler.is_active, timeout_s=30)
-    await mesh.clock.sleep(12)  # It writes its receipts to the bucket.
     return second
 
 
@@ -72,8 +70,7 @@ def find_codes(node: Node) -> set[Code]:
     return {notice.code for notice in find_notices(collect_statistics(node))}
 
 
-@each_backend
-def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
+def test_guests_spread_over_the_sealers_and_are_credited() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         first = await mesh.join(0, pooling=model.pooling)
         await add_second_sealer(mesh, model)
@@ -107,7 +104,7 @@ def test_guests_spread_over_the_sealers_and_are_credited(backend: str) -> None:
         await mesh.clock.sleep(0.1)
         assert all(first.context.is_established(guest.node.id) for guest in guests)
 
-    run_public(backend, scenario)
+    run_public(scenario)
 
 
 @pytest.mark.parametrize("closing_s", [0.0, 7.0])
@@ -131,13 +128,12 @@ def test_batches_close_by_time_and_an_empty_one_costs_nothing(closing_s: float) 
         gaps_s = [later - earlier for earlier, later in pairwise(starts_s)]
         assert len(gaps_s) >= 2 and min(gaps_s) >= max(MIN_INTERVAL_S, closing_s / CLOSING_SHARE) - 1e-6
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
 @pytest.mark.long
-@each_backend
 @pytest.mark.parametrize("trouble", ["offline", "no model", "no data"])
-def test_guest_moves_to_the_second_sealer_and_back(backend: str, trouble: str) -> None:
+def test_guest_moves_to_the_second_sealer_and_back(trouble: str) -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         first_model = QuadraticModel()
         first_model.is_available = trouble != "no data"
@@ -161,7 +157,7 @@ def test_guest_moves_to_the_second_sealer_and_back(backend: str, trouble: str) -
         assert list_pools(second)[-1].signer == first.id
         assert Code.POOLING_PAUSED not in find_codes(first)
 
-    run_public(backend, scenario)
+    run_public(scenario)
 
 
 def test_guest_cannot_set_buffers() -> None:
@@ -173,7 +169,7 @@ def test_guest_cannot_set_buffers() -> None:
         await mesh.clock.sleep(ROUND_S)
         assert node.submitter.totals.last_reason == Rejection.INVALID and not list_pools(sealer)
 
-    run_public("gossip", scenario, replace(BUFFER_GENESIS, is_public=True))
+    run_public(scenario, replace(BUFFER_GENESIS, is_public=True))
 
 
 def test_batch_outlasts_a_short_outage() -> None:
@@ -186,11 +182,10 @@ def test_batch_outlasts_a_short_outage() -> None:
         model.is_available = True
         await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=OUTAGE_RETRY_S + 10)
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
-@each_backend
-def test_guest_trains_on_without_a_sealer_and_resumes_after_a_restart(backend: str, tmp_path: Path) -> None:
+def test_guest_trains_on_without_a_sealer_and_resumes_after_a_restart(tmp_path: Path) -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
         node = await mesh.join(GUEST, invite=None)
@@ -221,7 +216,7 @@ def test_guest_trains_on_without_a_sealer_and_resumes_after_a_restart(backend: s
         assert (newest.seq, newest.round) == (num_rounds + 1, num_rounds + 1)
         assert resumed.step == trainer.step + trainer.inner_steps
 
-    run_public(backend, scenario)
+    run_public(scenario)
 
 
 def test_newer_update_does_not_replace_one_that_is_being_downloaded() -> None:
@@ -240,12 +235,11 @@ def test_newer_update_does_not_replace_one_that_is_being_downloaded() -> None:
             assert len(guest.node.ledger.outbox.unsent) <= 2
         assert guest.num_used >= 2
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
-@each_backend
 @pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
-def test_guest_whose_delta_is_lost_goes_on(backend: str, damage: Callable[[MemoryBlobs, bytes], None]) -> None:
+def test_guest_whose_delta_is_lost_goes_on(damage: Callable[[MemoryBlobs, bytes], None]) -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
         guest = await join_guest(mesh, model)
@@ -254,7 +248,7 @@ def test_guest_whose_delta_is_lost_goes_on(backend: str, damage: Callable[[Memor
         await guest.train(ROUND_S, 1)
         await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=180)
 
-    run_public(backend, scenario)
+    run_public(scenario)
 
 
 def test_guest_and_sealer_hand_over_their_work_when_they_stop() -> None:
@@ -277,11 +271,10 @@ def test_guest_and_sealer_hand_over_their_work_when_they_stop() -> None:
         await asyncio.wait_for(guest.node.hand_over(), 1)
         assert guest.node.ledger.outbox.unsent
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
-@each_backend
-def test_finished_model_does_not_change(backend: str) -> None:
+def test_finished_model_does_not_change() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         guests = [await join_guest(mesh, model, number) for number in (10, 11, 12)]
@@ -290,7 +283,7 @@ def test_finished_model_does_not_change(backend: str) -> None:
         assert sealer.ledger.records.num_tokens == 4 * ROUND_TOKENS
         assert not sealer.pooler.queue.num_updates and not any(guest.node.ledger.outbox.unsent for guest in guests)
 
-    run_public(backend, scenario, make_budget_genesis(4, PUBLIC_GENESIS))
+    run_public(scenario, make_budget_genesis(4, PUBLIC_GENESIS))
 
 
 def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
@@ -312,7 +305,7 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         assert guest.num_used and not find_codes(guest.node)
         assert not collect_statistics(sealer).pooling.screened[0].is_current
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
 def test_guest_is_warned_of_an_outage_only_while_it_lasts() -> None:
@@ -328,7 +321,7 @@ def test_guest_is_warned_of_an_outage_only_while_it_lasts() -> None:
         await mesh.wait_until(lambda: not guest.node.ledger.outbox.unsent, timeout_s=900)
         assert not find_codes(guest.node)
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
 @pytest.mark.long
@@ -350,7 +343,7 @@ def test_discarded_branch_takes_the_remainder_with_it() -> None:
         await mesh.clock.sleep(1)
         assert aggregator.remainder is None
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
 def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_sealer() -> None:
@@ -363,7 +356,7 @@ def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_sealer() -> None:
         await mesh.clock.sleep(2 * MIN_INTERVAL_S)
         assert [len(pool.counts) for pool in list_pools(sealer)] == [2]
 
-    run_public("gossip", scenario)
+    run_public(scenario)
 
 
 def test_established_key_cannot_make_the_sealer_download_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,4 +375,4 @@ def test_established_key_cannot_make_the_sealer_download_without_end(monkeypatch
         await sealer.pooler.close_batch()
         await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=pooler.MAX_RETRY_S + 10)
 
-    run_public("gossip", scenario)
+    run_public(scenario)

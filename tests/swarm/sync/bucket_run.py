@@ -1,4 +1,4 @@
-"""A public run in a bucket on disk that has an object of every kind, and ways to damage them."""
+"""A run in a bucket on disk that has an object of every kind, and ways to damage them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,9 @@ from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from spikemesh.swarm.sync.bucket.guests import DELTA, UPDATE, name_submission
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket
 from tests.support.sim.fixtures import GENESIS, peer_id
-from tests.support.sim.guests import QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 from tests.swarm.sync.test_bucket import FaultyBucket
@@ -28,11 +26,9 @@ from tests.swarm.sync.test_bucket import FaultyBucket
 ADMIN = 0
 MEMBER = 1
 NEWCOMER = 2
-GUEST = 3
 
 WEIGHTS = random.Random(0).randbytes(2000)
-PUBLIC_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS), is_public=True)
-MODEL = QuadraticModel()
+BUCKET_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS))
 
 
 def flip(path: Path) -> None:
@@ -72,14 +68,13 @@ class BucketRun:
         self.bucket = FaultyBucket(Bucket(str(folder)), random.Random(0))
         mesh.bucket = self.bucket  # type: ignore[assignment]
         self.kinds: dict[str, list[str]] = {"genesis": ["genesis"]}
-        self.kinds["receipts"] = [f"receipts/{peer_id(ADMIN).hex()}"]
-        self.kinds["initial weights"] = [name_blob(PUBLIC_GENESIS.init_hash)]
+        self.kinds["initial weights"] = [name_blob(BUCKET_GENESIS.init_hash)]
         self.digests = (b"", b"")
 
     async def start(self, number: int, **options: Any) -> Node:
         """Start a node that has the initial weights."""
-        node = await self.mesh.join(number, is_connected=False, pooling=MODEL.pooling, **options)
-        node.ledger.store.blobs.put_verified(PUBLIC_GENESIS.init_hash, WEIGHTS)
+        node = await self.mesh.join(number, is_connected=False, **options)
+        node.ledger.store.blobs.put_verified(BUCKET_GENESIS.init_hash, WEIGHTS)
         await self.mesh.clock.sleep(0.0)  # Otherwise, both `Node.run` and `connect` would start the bucket's tasks.
         await self.mesh.connect(number)
         return node
@@ -127,19 +122,6 @@ class BucketRun:
         await admin.buckets[0].sync()
         return admin.ledger.manifest
 
-    async def submit(self) -> SimulatedGuest:
-        """Start `GUEST`, and let it upload an update."""
-        guest = SimulatedGuest(await self.start(GUEST, invite=None), MODEL)
-        await guest.submit()
-        await self.mesh.clock.sleep(0.01)
-        folder = name_submission(peer_id(ADMIN), guest.node.id)
-        self.kinds |= {"submission": [f"{folder}/{UPDATE}"], "submitted delta": [f"{folder}/{DELTA}"]}
-        return guest
-
-    async def wait_until_pooled(self, guest: SimulatedGuest) -> None:
-        """Wait until the guest has seen its update in a pool, and has deleted its own copy."""
-        await self.mesh.wait_until(lambda: guest.num_used == 1 and not guest.node.ledger.outbox.unsent, timeout_s=120)
-
     async def poll(self, num_polls: int, until: Callable[[], bool] = lambda: False) -> bool:
         """Let each node poll once per second. Stop early and return True once `until` holds."""
         for _ in range(num_polls):
@@ -174,4 +156,4 @@ def run_in_bucket(folder: Path, scenario: Callable[[BucketRun], Awaitable[None]]
     async def main(mesh: Mesh) -> None:
         await scenario(BucketRun(mesh, folder))
 
-    run_in_mesh("bucket", main, genesis=PUBLIC_GENESIS)
+    run_in_mesh("bucket", main, genesis=BUCKET_GENESIS)

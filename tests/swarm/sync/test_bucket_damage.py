@@ -7,11 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.notices import Code
 from spikemesh.swarm.sync.bucket.layout import GENESIS, Folder
 from tests.swarm.sync.bucket_run import (
     ADMIN,
-    GUEST,
     MEMBER,
     NEWCOMER,
     BucketRun,
@@ -38,10 +36,9 @@ NEEDED = (
     "tail delta",
 )
 SUPERSEDED = ("older manifest", "covered delta")
-OF_GUESTS = ("submission", "submitted delta", "receipts")
 REQUEST = "request"
 
-UNREFERENCED = ("decision", "manifest", "snapshot", "record", "submission", "receipts")
+UNREFERENCED = ("decision", "manifest", "snapshot", "record")
 """No other object refers to these. Without one, the bucket looks as it did before that object was uploaded."""
 
 each_damage = pytest.mark.parametrize("damage", [flip, truncate, delete])
@@ -51,16 +48,12 @@ def test_matrix_has_every_kind_of_object(tmp_path: Path) -> None:
     async def scenario(run: BucketRun) -> None:
         await run.train()
         await run.start(ADMIN)
-        await run.wait_until_pooled(await run.submit())
         delete(tmp_path / run.kinds["initial weights"][0])
         await run.try_to_join()
 
         written = set(run.list_calls("put")) | run.read_objects().keys()
-        records = run.mesh.nodes[ADMIN].ledger.records
-        run.kinds["record"] += [f"updates/{record.id.hex()}" for record in records]
-        run.kinds["tail delta"] += [f"blobs/{record.body.delta_hash.hex()}" for record in records.tail.values()]
         run.kinds[REQUEST] = [name for name in written if name.startswith("wanted/")]
-        assert run.kinds.keys() == {*NEEDED, *SUPERSEDED, *OF_GUESTS, REQUEST}
+        assert run.kinds.keys() == {*NEEDED, *SUPERSEDED, REQUEST}
         assert written <= {name for names in run.kinds.values() for name in names}, "add the new kind to the matrix"
         folders = {name.partition("/")[0] for name in written}
         assert folders == {GENESIS, *Folder}, "make this run write to the new folder"
@@ -139,35 +132,7 @@ def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: 
         assert run.has_converged(NEWCOMER)
         await run.start(ADMIN)
         await run.poll(16)
-        after = run.read_objects()
-        del after[run.kinds["receipts"][0]]  # A sealer writes this at every poll, to show guests that it is online.
-        assert after == before
-
-    run_in_bucket(tmp_path, scenario)
-
-
-@each_damage
-@pytest.mark.parametrize("kind", OF_GUESTS)
-def test_guests_update_is_pooled_in_spite_of_damage(tmp_path: Path, kind: str, damage: Damage) -> None:
-    """The sealer is offline while the guest uploads its update."""
-
-    async def scenario(run: BucketRun) -> None:
-        await run.start(ADMIN)
-        await run.poll(2)
-        await run.mesh.stop(ADMIN)
-        guest = await run.submit()
-        path = tmp_path / run.kinds[kind][0]
-        damage(path)
-        await run.mesh.clock.sleep(2.0)
-        await run.start(ADMIN)
-        await run.wait_until_pooled(guest)
-
-        events = run.mesh.find_events(GUEST if kind == "receipts" else ADMIN)
-        if damage is not delete and kind != "receipts":  # A flipped bit in a receipt may leave it readable.
-            assert any(str(path.parent) in str(event) for event in events)
-        assert not any(event.level != "debug" and event.code == Code.BUCKET_FAILED for event in events)
-        await run.poll(3)
-        assert not list(tmp_path.glob("submissions/*/*"))
+        assert run.read_objects() == before
 
     run_in_bucket(tmp_path, scenario)
 

@@ -13,12 +13,10 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
-from spikemesh.notices import Code
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.sync.bucket import repair
-from spikemesh.swarm.sync.bucket.guests import MAX_RECEIPTS_BYTES
 from tests.support.sim.fixtures import peer_id
 from tests.swarm.node.cluster import get_digests
 from tests.swarm.sync.bucket_run import (
@@ -258,26 +256,5 @@ def test_unreadable_file_does_not_hide_the_other_records(tmp_path: Path, monkeyp
         monkeypatch.setattr(os, "open", open_unless_bad)
         assert os.strerror(errno.EIO) in await run.try_to_join()
         assert run.has_converged(NEWCOMER)
-
-    run_in_bucket(tmp_path, scenario)
-
-
-def test_junk_from_another_guest_is_deleted_and_does_not_block_a_submission(tmp_path: Path) -> None:
-    async def scenario(run: BucketRun) -> None:
-        await run.start(ADMIN)
-        guest = await run.submit()
-        folder = (tmp_path / run.kinds["submission"][0]).parent.parent
-        empty, file, nested, stray, large = (folder / blake3(b"%d" % number).hexdigest() for number in range(5))
-        empty.mkdir()
-        file.write_bytes(b"x")
-        (nested / "update").mkdir(parents=True)
-        for path in (stray / "other", large / "update", folder / "no key" / "update"):
-            path.parent.mkdir()
-            path.write_bytes(bytes(100_000))
-        run.bucket.inner.put(run.kinds["receipts"][0], bytes(MAX_RECEIPTS_BYTES + 1))
-        await run.wait_until_pooled(guest)
-        await run.poll(3)
-        assert not list(folder.iterdir())
-        assert not run.mesh.find_events(ADMIN, Code.BUCKET_FAILED)
 
     run_in_bucket(tmp_path, scenario)

@@ -228,29 +228,23 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     admin = create_tiny_run(tmp_path / "admin", text, buckets=[bucket], public=True, rounds=1)
     options = {"buckets": [bucket], "data": text}
     with join_elsewhere(admin.ticket, tmp_path / "guest", **options) as guest:
-        wait_until(lambda: any(bucket.glob("*/submissions/*/*/update")), guest.statistics)
-        assert get_role(guest) == "guest" and not guest.log()
-        # The guest trains on, so it may replace its files while the sealer reads them. A first score may be low, too.
-        for _ in range(20):
-            outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
-            if outcome["num_updates"]:
-                break
-            wait_until(lambda: any(bucket.glob("*/submissions/*/*/update")), guest.statistics)
-        assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
-        guest.wait(HANG_S)
-    (entry,) = admin.log()
-    assert ([work.key for work in entry.guests], entry.loss_source) == ([guest.statistics().id], "sealer")
-    assert [member.role for member in admin.members().members] == ["guest", "sealer"]
+        with pytest.raises(SpikemeshError, match="knows only a bucket"):
+            guest.wait(HANG_S)
+        assert get_role(guest) == "guest" and guest.statistics().worker is None
 
-    ticket = admin.invite("alice")
-    assert admin.rollback(entry.id).is_delivered
-    with join_elsewhere(ticket, tmp_path / "alice", **options) as alice:
+    with join_elsewhere(admin.invite("alice"), tmp_path / "alice", **options) as alice:
         alice.wait(HANG_S)
     assert not alice.sync().is_signed, "this uploads whatever the node had not uploaded when it stopped"
-    assert admin.sync().num_updates == guest.sync().num_updates == 1
+    outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
+    assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
+    assert guest.sync().num_updates == 1
     assert get_digest(admin) == get_digest(alice) == get_digest(guest) and not read_records(guest.path).tail
     assert not admin.sync().is_signed, "this deletes the updates that the previous sync sealed"
-    assert not any(bucket.glob("*/submissions/*/*")) and not any(bucket.glob("*/updates/*"))
+    assert not any(bucket.glob("*/updates/*"))
+
+    (entry,) = admin.log()
+    assert admin.rollback(entry.id).is_delivered
+    assert guest.sync().num_updates == 0
     logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/node.sqlite")]
     assert_no_secrets(RunFolder(admin.path), *logs, *filter(Path.is_file, bucket.rglob("*")))
 

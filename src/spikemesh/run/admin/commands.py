@@ -47,7 +47,7 @@ def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
 
 
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:
-    """Sync once. On a sealer, also pool guests' updates and seal."""
+    """Sync once. On a sealer, also seal."""
     command = Command(should_seal=True)
     reply = _send(folder, model, command)
     return add_context(reply.outcome, command, reply)
@@ -119,15 +119,7 @@ def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
 async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
     config = replace(folder.read_config(), train=False, duration="")
     async with (
-        open_node(
-            folder,
-            config,
-            model=model,
-            contact=None,
-            listeners=[_warn],
-            save_config=False,
-            is_syncing=command.should_seal,
-        ) as session,
+        open_node(folder, config, model=model, contact=None, listeners=[_warn], save_config=False) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())

@@ -48,7 +48,6 @@ SYNC_TIMEOUT_S = 1800.0
 """The same for a command that only syncs and seals."""
 
 NUM_SYNC_PEERS = 3
-MAX_POOLING_PASSES = 16
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +58,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         restore_point: The file name of a restore point (a saved older model) to return to.
         to_initial_weights: Whether to return to the initial weights.
         force: Whether to sign a history reset although that undoes a newer one, which this node has not adopted yet.
-        should_seal: Whether a sealer should pool the guests' updates and seal.
+        should_seal: Whether a sealer should seal.
         precedes_decision: Whether this is the sync before a decision. It then fails if the node has no admin key.
     """
 
@@ -111,8 +110,6 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     # The buckets have their own limit, so that a peer cannot keep the command from reading them.
     async with give_up_after(timeout_s) as bucket_timeout:
         await _sync_with_buckets(node)
-        if command.should_seal:
-            await _pool_submissions(node)
     refuse_if_damaged(node.ledger)
 
     lacks_manifest = node.catch_up.highest_offered > node.ledger.records.rank
@@ -217,17 +214,3 @@ async def _sync_with_members(node: Node) -> None:
 async def _sync_with_buckets(node: Node) -> None:
     for bucket in node.buckets:
         await bucket.sync(upload_all=node.context.is_member or node.admin is not None)
-
-
-async def _pool_submissions(node: Node) -> None:
-    """Pool the updates that guests have left in the buckets, and write their receipts."""
-    pooler = node.pooler
-    if pooler is None or not node.buckets:
-        return
-    await pooler.wait_until_started()
-    for _ in range(MAX_POOLING_PASSES):
-        await _sync_with_buckets(node)
-        if not pooler.queue.num_updates:
-            return
-        await pooler.wait_for_downloads()
-        await pooler.close_batch()

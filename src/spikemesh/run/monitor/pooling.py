@@ -130,8 +130,8 @@ def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
             Code.NO_SEALER_FOR_GUEST,
             f"no sealer has taken this guest's updates for {format_duration(guest.unreachable_s)}, so its work does "
             "not count",
-            hint="Check your network, and ask the run's admin whether a sealer is running. Training goes on, and the "
-            "newest update is sent when one is back.",
+            hint="Check your network, and ask the run's admin whether a sealer is running. A bucket does not carry a "
+            "guest's updates. Training goes on, and the newest update is sent when a sealer is back.",
             unreachable_s=guest.unreachable_s,
         )
     # An honest node never sends an invalid update by chance, so one is enough.

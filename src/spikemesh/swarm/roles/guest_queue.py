@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from spikemesh.errors import InvalidData, StoreError, TransportError
@@ -93,11 +93,6 @@ class GuestQueue:
     def num_updates(self) -> int:
         return len(self.downloading) + sum(map(len, self.waiting.values()))
 
-    def list_expected_keys(self) -> Set[bytes]:
-        """Return the keys that have a place in the open batch, whatever other keys submit."""
-        established = {key for key, entry in self._get_guests().items() if entry.is_established}
-        return established | self._places.reserved | self._places.taken
-
     def submit(self, update: Update, source: Source, retry_s: float) -> Receipt:
         """Start to download an update whose signature is valid, if it may count and the batch has room for it."""
         outcomes = self.log.get_outcomes(update.signer)
@@ -179,7 +174,7 @@ class GuestQueue:
             try:
                 await self._download(update, source)
             except (TransportError, TimeoutError):
-                # This is no rejection. In a bucket, somebody else may have copied the record and withheld the delta.
+                # This is no rejection. The guest may have lost its connection, and can offer the update again.
                 pass
             except StoreError as error:  # Guests must not be able to end a node by filling its disk.
                 on_disk_error(error)

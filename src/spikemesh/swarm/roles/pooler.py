@@ -1,6 +1,6 @@
 """Publish the guests' updates as pools, if the admin has named this node as a sealer of a public run.
 
-The sync backends pass each submission to `Pooler.submit`, and `GuestQueue` collects the updates in a *batch*. At fixed
+`Service` passes each submission to `Pooler.submit`, and `GuestQueue` collects the updates in a *batch*. At fixed
 times the pooler *closes* the batch: `Aggregator` screens and adds up its updates in a background thread, and the pooler
 signs the sum as one update, a *pool*. See docs/design/pooling.md.
 """
@@ -39,8 +39,6 @@ OUTAGE_RETRY_S = 60.0
 MIN_RETRY_S = 0.5
 MAX_RETRY_S = 60.0
 """The bounds on the wait that a receipt suggests. A waiting guest thus notices in time that its sealer has gone."""
-
-DOWNLOAD_POLL_S = 0.1
 
 MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 """What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
@@ -103,9 +101,6 @@ class Pooler:
     def is_established(self, key: bytes) -> bool:
         return self.queue.is_established(key)
 
-    def list_expected_keys(self) -> Set[bytes]:
-        return self.queue.list_expected_keys()
-
     def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
         """Take the encoded record of the guest `key`, whose delta `source` has. See `GuestInbox.submit`."""
         record = decode_record(wire, run_id=self._context.ledger.run_id)
@@ -127,17 +122,6 @@ class Pooler:
                 group.create_task(self._close_forever())
         finally:
             self._is_running = False
-
-    async def wait_until_started(self) -> None:
-        """Wait until a sealer whose node is running knows its guests, and so can take their updates."""
-        if self._context.is_sealer:
-            async with self._lock:
-                await self._follow()
-
-    async def wait_for_downloads(self) -> None:
-        """Wait until no delta is being downloaded. The node must be running."""
-        while self.queue.downloading:
-            await self._context.clock.sleep(DOWNLOAD_POLL_S)
 
     async def _follow_forever(self) -> None:
         context = self._context

@@ -1,14 +1,14 @@
 """Deliver a guest's updates to the sealers in the background, so that training never waits for one.
 
 A guest ranks the sealers by a hash of their key and its own, which spreads the guests evenly (rendezvous hashing). It
-offers each update to them in that order, first directly and then through its buckets, until one takes it. It keeps the
-delta until that sealer has downloaded it. A sealer's `Receipt` also says what has become of the earlier updates.
+offers each update to them in that order, until one takes it. It keeps the delta until that sealer has downloaded it.
+A sealer's `Receipt` also says what has become of the earlier updates.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -20,7 +20,7 @@ from spikemesh.swarm.codec import Receipt, Rejection
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.roles.guest_queue import compute_download_timeout_s
-from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
+from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.repair import name_blob
 from spikemesh.utils.files.scratch import Blob
 
@@ -66,7 +66,6 @@ class _Transfer(NamedTuple):
     """An update that a sealer is downloading."""
 
     record: Record
-    backend: SyncBackend
     sealer: bytes
     start_s: float
 
@@ -80,13 +79,18 @@ class Submitter:
     """Empties the node's outbox. It does nothing unless the node is a guest that trains.
 
     Args:
-        backends: The node's sync backends, in the order in which to try them. The list may still grow.
+        submit: Offers an update to the sealer with this key, and returns its receipt, or None if it does not answer.
         is_guest: Returns whether the node is a guest now.
     """
 
-    def __init__(self, context: NodeContext, backends: Sequence[SyncBackend], is_guest: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        submit: Callable[[bytes, Record], Awaitable[Receipt | None]],
+        is_guest: Callable[[], bool],
+    ) -> None:
         self._context = context
-        self._backends = backends
+        self._submit = submit
         self._is_guest = is_guest
         self._has_news = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -194,28 +198,26 @@ class Submitter:
         """Offer an update to one sealer after the other. Return the receipt that matters, or None if none answers."""
         context = self._context
         sealers = rank_sealers(context.ledger.roster.sealers, context.identity.id)
-        routes = [(backend, sealer) for backend in self._backends for sealer in sealers]
         transfer = self._transfer
         if transfer is not None:  # A second sealer must not get the update while the first may still take it.
-            current = (transfer.backend, transfer.sealer)
-            routes.sort(key=lambda route: route != current)
+            sealers.sort(key=lambda sealer: sealer != transfer.sealer)
 
         self._transfer = None
-        full: dict[bytes, Receipt] = {}
-        for backend, sealer in routes:
-            receipt = None if sealer in full else await backend.submit(sealer, record)
+        full: list[Receipt] = []
+        for sealer in sealers:
+            receipt = await self._submit(sealer, record)
             if receipt is None:
                 continue
             for outcome in receipt.outcomes:
                 self._count_outcome(outcome.seq, outcome.rejection)
             if receipt.state == "full":
-                full[sealer] = receipt
+                full.append(receipt)
                 continue
             if receipt.state == "downloading":
                 start_s = context.clock.monotonic_s() if transfer is None else transfer.start_s
-                self._transfer = _Transfer(record, backend, sealer, start_s)
+                self._transfer = _Transfer(record, sealer, start_s)
             return receipt
-        return min(full.values(), key=lambda receipt: receipt.retry_s, default=None)
+        return min(full, key=lambda receipt: receipt.retry_s, default=None)
 
     async def _drop_if_outdated(self, record: Record) -> None:
         """Drop an update that no sealer has taken, if training has finished a newer one in the meantime."""

@@ -23,7 +23,7 @@ The node downloads the blobs from `source`. That is a peer's address, or any obj
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -50,17 +50,6 @@ class SyncBackend(Protocol):
     def announce_switch(self) -> None:
         """Note that the node has switched to new decisions or a new manifest. A backend that polls may ignore this."""
 
-    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
-        """Take this node's update to the `GuestInbox` of the sealer with this key, because this node is a guest.
-
-        The node repeats the call until the sealer has downloaded the delta, which is in the node's store. So do not
-        wait for that download.
-
-        Returns:
-            The sealer's receipt. None if this backend does not reach that sealer or does not carry guests' updates, in
-            which case the node tries the next sealer, and then its next backend.
-        """
-
     def has_delivered(self, records: RecordSet) -> bool:
         """Return whether a member or a bucket is known to have the decisions of `records`, and its manifest.
 
@@ -70,7 +59,7 @@ class SyncBackend(Protocol):
 
 
 class GuestInbox(Protocol):
-    """Where a sealer's backends hand in the updates of *guests*, the workers without an invite. See `Pooler`."""
+    """Where a sealer's `Service` hands in the updates of *guests*, the workers without an invite. See `Pooler`."""
 
     @property
     def is_active(self) -> bool:
@@ -78,9 +67,6 @@ class GuestInbox(Protocol):
 
     def is_established(self, key: bytes) -> bool:
         """Return whether a guest's updates have earned it priority over new keys."""
-
-    def list_expected_keys(self) -> Set[bytes]:
-        """Return the guests that have a place in the open batch. A flood must not keep a backend from serving them."""
 
     def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
         """Take an encoded record from the guest `key`, and start to download its delta from `source`.

@@ -80,7 +80,7 @@ class FolderStore:
                 raise
 
     def delete(self, name: str) -> None:
-        """Delete an object or an empty folder. An object store has no empty folders, which would clutter a listing."""
+        """Delete an object, or an empty folder that is in its place."""
         folder, _, file_name = name.rpartition("/")
         with self._open_folder(folder) as parent:
             parent.remove(file_name)

@@ -7,7 +7,6 @@ docs/design/bucket.md is the specification. Start with `backend`, which decides 
 - `manifests` exchanges manifests and *snapshots*, which are manifests that were uploaded together with their sum.
 - `blobs` transfers the large data that records and manifests refer to by hash, such as deltas and pieces of sums.
 - `repair` finds damaged objects and uploads them again. `needed` tells it which objects should exist.
-- `guests` carries the updates of workers without an invite to a sealer, and the sealer's receipts back.
 
 They name objects with `layout`, reach the storage through `client`, and space out their retries with `backoff`.
 

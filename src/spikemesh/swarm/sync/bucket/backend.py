@@ -11,20 +11,17 @@ one kind of object. Three tasks run side by side, so that none waits for another
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, TransportError
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import Receipt
 from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.bucket.blobs import BucketBlobs
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.decisions import BucketDecisions
-from spikemesh.swarm.sync.bucket.guests import BucketInbox, BucketOutbox
 from spikemesh.swarm.sync.bucket.manifests import BucketManifests
 from spikemesh.swarm.sync.bucket.records import BucketRecords
 from spikemesh.swarm.sync.bucket.repair import BucketRepair
@@ -58,8 +55,6 @@ class BucketBackend:
         self._records = BucketRecords(context, client, self._blobs, rng)
         self._decisions = BucketDecisions(context, client)
         self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
-        self._inbox = BucketInbox(context, client, rng)
-        self._outbox = BucketOutbox(context, client, self._config.period_s, self._config.max_period_s)
         self._repair = BucketRepair(
             context=context,
             client=client,
@@ -112,12 +107,6 @@ class BucketBackend:
         """Download a blob, or raise `TransportError`."""
         return await self._blobs.fetch_blob(digest, num_bytes)
 
-    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
-        """Upload this guest's update for a sealer, and return its receipt. Return None if either is unavailable."""
-        with contextlib.suppress(TransportError, InvalidData, BlobMissing, StoreCorrupt):
-            return await self._outbox.submit(sealer, record)
-        return None
-
     async def run(self) -> None:
         """Poll, upload and repair until canceled. Bucket errors are reported, and the work is retried."""
         async with asyncio.TaskGroup() as group:
@@ -169,7 +158,7 @@ class BucketBackend:
             wait_s = self._config.period_s if had_activity else min(2 * wait_s, self._config.max_period_s)
 
     def _count_activity(self) -> int:
-        return self._records.num_uploaded + self._records.num_downloaded + self._inbox.num_seen
+        return self._records.num_uploaded + self._records.num_downloaded
 
     async def _poll(self, upload_all: bool) -> None:
         await self._download()
@@ -181,7 +170,6 @@ class BucketBackend:
             sealed_ids = self._records.find_deletable(manifest)
             confirmed_ids = await self._manifests.confirm_sealed(manifest, sealed_ids)
             await self._records.delete(confirmed_ids)
-        await self._inbox.serve()
 
     async def _download(self) -> None:
         self._blobs.start_poll()

@@ -58,7 +58,7 @@ class ObjectUnusable(TransportError):
         self.reason = reason
 
 
-def is_hash(name: str) -> bool:
+def _is_hash(name: str) -> bool:
     return _HASH.fullmatch(name) is not None
 
 
@@ -105,14 +105,9 @@ class BucketClient:
                 return
             after, _ = page[-1]
 
-    async def list_page(self, folder: str, *, after: str = "") -> list[str]:
-        """Return the first `PAGE_NAMES` names of the objects and subfolders in `folder` that sort after `after`."""
-        page = await self._call(0, partial(self._objects.list_page, folder, after=after, limit=PAGE_NAMES))
-        return [name for name, _ in page]
-
     async def list_hashes(self, folder: str) -> dict[bytes, int]:
         """Return the size of each object in `folder` whose name is a hash, by that hash."""
-        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if is_hash(name)}
+        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _is_hash(name)}
 
     async def get(self, name: str, max_bytes: int) -> bytes | None:
         """Return an object, or None if it is missing. Raise `InvalidData` if it is larger than `max_bytes`."""
@@ -182,12 +177,12 @@ class BucketClient:
     async def fetch_blob(self, digest: bytes, num_bytes: int) -> Blob:
         """Download a blob from `blobs/`. If it is missing or damaged, request it and raise `ObjectUnusable`."""
         try:
-            return await self.download(name_by_hash(Folder.BLOBS, digest), BlobRef(digest, num_bytes))
+            return await self._download(name_by_hash(Folder.BLOBS, digest), BlobRef(digest, num_bytes))
         except ObjectUnusable:
             await self.request(digest)
             raise
 
-    async def download(self, name: str, ref: BlobRef) -> Blob:
+    async def _download(self, name: str, ref: BlobRef) -> Blob:
         """Download an object of any size. Raise `ObjectUnusable` if it is missing or does not match `ref`."""
         if ref.num_bytes <= MAX_HEAP_BYTES:
             data: Blob | None = await self.get_verified(name, ref.hash, ref.num_bytes)

@@ -33,10 +33,6 @@ class Folder(StrEnum):
     """Copies of those manifests whose whole sum is in `BLOBS`, so that a newcomer can start from them."""
     WANTED = "wanted"
     """Requests to upload the object with this hash again."""
-    SUBMISSIONS = "submissions"
-    """The updates of guests (workers without an invite), in a folder for each sealer and within it for each guest."""
-    RECEIPTS = "receipts"
-    """One object for each sealer, which tells its guests what has become of their updates."""
 
 
 def name_by_hash(folder: Folder, digest: bytes) -> str:

@@ -432,9 +432,8 @@ def sync(
 ) -> None:
     """Exchange updates with peers and buckets once, and exit.
 
-    On a sealer, this also pools the updates that guests have left in a bucket, and seals all updates, which
-    frees the workers' disk budgets. If your run uses only a bucket and your node is rarely running, run this
-    command regularly, for example from cron.
+    On a sealer, this also seals all updates, which frees the workers' disk budgets. If your run uses only a
+    bucket and your node is rarely running, run this command regularly, for example from cron.
 
     \b
     Example:
