@@ -28,7 +28,8 @@ def run_script(text: str, home: Path) -> subprocess.CompletedProcess[str]:
 
 
 def test_each_system_gets_its_wheel_for_the_newest_python(tmp_path: Path) -> None:
-    names = "2.0-cp39-cp39-manylinux_2_34_x86_64", "2.0-cp312-abi3-manylinux_2_34_x86_64", "2.0-cp311-cp311-win_amd64"
+    tags = "cp39-cp39-manylinux_2_34_x86_64", "cp312-abi3-manylinux_2_34_x86_64", "cp311-cp311-win_amd64"
+    names = [f"3.0.0.dev0-{tag}" for tag in tags]
     wheels = choose_wheels(touch_wheels(tmp_path, *names))
     assert {system.name: wheel.python for system, wheel in wheels.items()} == {
         "Linux-x86_64": "3.12",

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.errors import TicketError
+from spikemesh.errors import InvalidData, TicketError
 from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
     BlobPart,
@@ -214,14 +214,15 @@ def test_ticket_carries_relays() -> None:
             encode_ticket(RUN_ID, [PEER], relays=bad)
 
 
-def test_extra_ticket_elements_are_ignored() -> None:
+def test_extra_ticket_elements_are_refused() -> None:
     payload = msgspec.msgpack.encode([RUN_ID, [[AUTHOR, [], None]], [], None, "", {"more": b"x"}])
     text = base64.b32encode(_compute_checksum(payload) + payload).decode().rstrip("=").lower()
-    assert decode_ticket(PREFIX + text) == Ticket(RUN_ID, (PeerInfo(id=AUTHOR),))
+    with pytest.raises(TicketError, match="incompatible version"):
+        decode_ticket(PREFIX + text)
 
 
 @given(st.text().filter(lambda text: text not in set(Rejection)))
-def test_unknown_rejection_keeps_the_receipt_but_not_the_sealers_text(reason: str) -> None:
+def test_receipt_cannot_carry_the_sealers_own_text(reason: str) -> None:
     sent = Receipt(seq=3, state="queued", retry_s=1.0, outcomes=(Outcome(1, reason), Outcome(2, None)))
-    received = decode_message(encode_message(sent))
-    assert received.outcomes == (Outcome(1, Rejection.OTHER), Outcome(2, None))
+    with pytest.raises(InvalidData):
+        decode_message(encode_message(sent))

@@ -1,4 +1,4 @@
-"""Golden digests. Peers compare these, so they must be equal on every machine and in every version."""
+"""Golden digests. Peers compare these, so they must be equal on every machine."""
 
 from __future__ import annotations
 

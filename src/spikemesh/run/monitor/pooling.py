@@ -111,7 +111,6 @@ REASONS = {
         "Another guest's update may be the cause. If this goes on, check that you train on the run's own dataset, and "
         "tell the run's admin.",
     ),
-    "other": Reason("the sealer applies a rule that this version does not know", advise_upgrade()),
     "not delivered": Reason(
         "no sealer had taken it when the next round ended",
         "That is normal for a fast node during its first few pools, which take only one update from each new guest. "

@@ -13,8 +13,8 @@ The *genesis* is a run's definition, and a *record* is a signed update. A *blob*
 requested by its hash. A *guest* is a worker without an invite, and a *proof* shows that a node holds an invite.
 
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
-decoded message therefore never sees a value out of range. Unknown fields are ignored, so that later versions can add
-fields.
+decoded message therefore never sees a value out of range. Unknown fields are ignored, so that a node can read the
+protocol version in the `Hello` of any other version.
 """
 
 from __future__ import annotations
@@ -177,13 +177,6 @@ class Rejection(StrEnum):
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
     WITHHELD = "withheld"
     """The whole pool was not published, because it would have raised the loss or the sealer could not check it."""
-    OTHER = "other"
-    """The sealer has given a reason that this version does not know."""
-
-    @classmethod
-    def _missing_(cls, value: object) -> Rejection:
-        """Let later versions add reasons. An invalid receipt would make the guest give up on its sealer."""
-        return cls.OTHER
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):

@@ -12,8 +12,7 @@ nodes can exchange updates instead. A ticket with an *invite* is a secret, becau
 A *relay* is a server that forwards traffic between nodes that cannot connect directly, and a peer's *home relay* is the
 one at which it can be reached. `relays` is the option `relay` of the node that made the ticket, if that is set.
 
-The checksum is the first 4 bytes of a BLAKE3 hash. Later versions may append elements to the payload. This version
-ignores such extra elements.
+The checksum is the first 4 bytes of a BLAKE3 hash.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ _Peer = tuple[Id, _Addresses, Relay | None]
 _BucketUrl = Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)]
 
 
-class _Payload(msgspec.Struct, frozen=True, array_like=True):
+class _Payload(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     run_id: Hash
     peers: Annotated[tuple[_Peer, ...], Meta(min_length=1, max_length=MAX_TICKET_PEERS)]
     buckets: Annotated[tuple[_BucketUrl, ...], Meta(max_length=MAX_BUCKETS)]
