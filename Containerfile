@@ -14,7 +14,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-de
 ARG PIP_EXTRA_INDEX_URL=
 
 COPY constraints.txt dist/spikemesh-*.whl /tmp/wheel/
-RUN cd /tmp/wheel && pip install --no-cache-dir --constraint constraints.txt "$(ls "$PWD"/spikemesh-*.whl)[node,train,text,adam8]"
+RUN cd /tmp/wheel && pip install --no-cache-dir --constraint constraints.txt "$(ls "$PWD"/spikemesh-*.whl)[node,train,text]"
 
 # The folder holds the node's private key, so only an unprivileged user of its own may access it.
 RUN useradd --create-home --uid 1000 volunteer && install --directory --owner volunteer --mode 700 /node

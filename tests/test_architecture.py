@@ -147,7 +147,6 @@ LAYERS: Mapping[str, Layer] = {
         "training knows a dataset only as batches, and nothing of peers",
         f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer lm.layers lm.model lm.data",
         "numpy torch msgspec",
-        "bitsandbytes",
     ),
     "lm.presets": _layer("a preset only holds configs", f"{UTILS} diloco.outer lm.model lm.train", "msgspec"),
     "lm": _layer(

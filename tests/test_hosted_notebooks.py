@@ -22,7 +22,6 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 IMAGES = ("Colab with Python 3.12, on which Kaggle builds", "Colab with Python 3.13")
 PREINSTALLED = {
     "accelerate": ("1.12.0", "1.15.0"),
-    "bitsandbytes": (None, None),
     "blake3": (None, None),
     "cryptography": ("43.0.3", "50.0.2"),
     "fsspec": ("2025.3.0", "2025.12.0"),

@@ -58,7 +58,7 @@ class Host:
 
     def add_stand_ins(self) -> None:
         """Offer empty packages in place of torch's builds and a GPU's extras, and a stranger's spikemesh on PyPI."""
-        packages = [(name, PINS[name]) for name in ("torch", "triton", "triton-windows", "bitsandbytes", "s3fs")]
+        packages = [(name, PINS[name]) for name in ("torch", "triton", "triton-windows", "s3fs")]
         packages += [("torch", f"{TORCH_VERSION}+{name}") for name in ("cpu", *(build.name for build in CUDA_BUILDS))]
         for name, version in (*packages, ("spikemesh", "99")):
             self.add_package(write_wheel(self.folder, name, version))
@@ -110,9 +110,7 @@ def write_stand_in_spikemesh(folder: Path, tag: str = "py3-none-any", label: str
     It has some of the real extras, and `all` refers to `train` by the name spikemesh, as the real one does.
     """
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    extras = {"all": ["spikemesh[train]"], "train": ["torch"]} | {
-        name: extras[name] for name in ("triton", "adam8", "s3")
-    }
+    extras = {"all": ["spikemesh[train]"], "train": ["torch"]} | {name: extras[name] for name in ("triton", "s3")}
     metadata = [f"Provides-Extra: {extra}" for extra in extras]
     for extra, requirements in extras.items():
         for requirement in requirements:

@@ -59,7 +59,7 @@ def publish(host: Host, label: str = "first") -> str:
 
 def test_torch_and_the_extras_follow_the_card(volunteer: Volunteer) -> None:
     link = publish(volunteer.host)
-    gpu_extras = {name: PINS[name] for name in ("triton", "bitsandbytes")}
+    gpu_extras = {"triton": PINS["triton"]}
     for card, build, extras, message in [
         ("NVIDIA GeForce RTX 4070, 581.29, 8.9", "cu130", gpu_extras, "Found NVIDIA GeForce RTX 4070"),
         ("NVIDIA GeForce GTX 1060 6GB, 581.29, 6.1", "cu126", gpu_extras, "cu126"),

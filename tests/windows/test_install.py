@@ -50,7 +50,7 @@ def test_card_gets_cuda_and_a_running_node_is_not_replaced(volunteer: Volunteer,
     install = format_install_commands(url)["Windows"]
     output = volunteer.run(install, "spikemesh")
     expected = {"spikemesh": "first", "torch": f"{PINS['torch']}+cu130"}
-    expected |= {name: PINS[name] for name in ("triton-windows", "bitsandbytes")}
+    expected["triton-windows"] = PINS["triton-windows"]
     assert "spikemesh is installed" in output and json.loads(output.splitlines()[-1]) == expected, output
 
     publish(volunteer.host, write_stand_in_spikemesh(tmp_path, "cp312-abi3-win_amd64", "second"))

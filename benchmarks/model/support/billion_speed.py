@@ -106,7 +106,9 @@ def measure_generation(report: Report, weights: ModelWeights, text: TokenizedTex
 def measure_speed(report: Report, preset: str) -> None:
     keep_freed_memory()
     torch.set_num_threads(1)
-    config, train_config, _ = load_preset(preset, {"train.batch_size": BATCH_SIZE, "train.seq_len": SEQ_LEN})
+    # Muon's time does not shrink with the batch, so it would be far more of this small step than of a real one.
+    overrides = {"train.batch_size": BATCH_SIZE, "train.seq_len": SEQ_LEN, "train.optimizer": "adamw"}
+    config, train_config, _ = load_preset(preset, overrides)
     precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
     measure_matrix(report, config, precisions)
 

@@ -48,7 +48,6 @@ class Machine:
             patch.setattr(device, "find_fused_problem", lambda *_: None if self.has_triton else "not supported")
             patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
             patch.setattr(device, "_is_mps_faster", lambda *_: self.is_mps_faster)
-            patch.setattr(device, "import_kernels", lambda _: None)
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
             patch.setattr(torch.cuda, "get_device_capability", lambda: self.capability)
             patch.setattr(torch.cuda, "get_device_name", lambda: "Tesla T4")
@@ -94,10 +93,6 @@ def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
     assert Machine(gpu="mps").plan("25m").device == "mps"
     assert slow.plan("25m").device == "cpu"
     assert slow.plan("25m", device="mps").device == "mps"
-
-
-def test_auto_does_not_take_an_apple_gpu_for_8_bit_moments() -> None:
-    assert Machine(gpu="mps", host_gb=64, gpu_gb=48).plan("10b").device == "cpu"
 
 
 @pytest.mark.parametrize("name", ["auto", "mps"])
@@ -209,9 +204,9 @@ def test_less_memory_never_gives_a_larger_micro_batch() -> None:
 @pytest.mark.parametrize(
     ("machine", "message"),
     [
-        (Machine(gpu="cuda", gpu_gb=1.8), r"about [\d.]+ GB of GPU memory, but only 1.5\d* GB is usable"),
+        (Machine(gpu="cuda", gpu_gb=1.3), r"about [\d.]+ GB of GPU memory, but only 1.1\d* GB is usable"),
         (Machine(gpu="cuda", host_gb=0.5), r"about [\d.]+ GB of memory, but only 500 MB is available"),
-        (Machine(host_gb=1.5), r"about [\d.]+ GB of memory, but only 1.50? GB is available"),
+        (Machine(host_gb=1.2), r"about [\d.]+ GB of memory, but only 1.20? GB is available"),
     ],
 )
 def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:

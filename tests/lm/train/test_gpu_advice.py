@@ -41,7 +41,7 @@ def test_unused_card(card: Card, torch_version: str, cause: str, fix: str, monke
     pretend(monkeypatch, card)
     monkeypatch.setattr(torch, "__version__", torch_version)
     (finding,) = machine.check_gpu()
-    assert cause in finding.message and "estimated 190 times slower" in finding.message
+    assert cause in finding.message and "estimated 180 times slower" in finding.message
     assert fix in finding.hint and bool(fix) == bool(finding.hint)
     with pytest.raises(SpikemeshError, match=card.name):
         device.require_device("cuda")

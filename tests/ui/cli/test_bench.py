@@ -280,7 +280,7 @@ def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch
     )
     assert "kernel.py" in text
     assert not [word for word in ("ada", "lovelace", "secret", "engine", "example") if word in text.lower()]
-    harmless = "1,200 tokens/s, 4,800 bytes/s with adam8 on an Ada GPU"
+    harmless = "1,200 tokens/s, 4,800 bytes/s with adamw on an Ada GPU"
     assert anonymize(harmless) == harmless
 
 

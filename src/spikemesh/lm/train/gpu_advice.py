@@ -15,7 +15,7 @@ from spikemesh.lm.layers.fused.check import TRITON_VARIABLE
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.system.install import choose_cuda_build, find_card, format_torch_arguments, is_card_too_old
 
-CPU_SLOWDOWN = 190
+CPU_SLOWDOWN = 180
 PLAIN_SLOWDOWN = 5
 NO_TRITON_SLOWDOWN = 8
 """A step of `1b` on one CPU core (measured by the benchmark `billion`), with the plain layers, and without Triton at

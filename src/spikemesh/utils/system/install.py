@@ -22,7 +22,7 @@ from typing import NamedTuple
 TORCH_VERSION = "2.13.0"
 TORCH_INDEX = "https://download.pytorch.org/whl"
 """The environment variable SPIKEMESH_TORCH_INDEX can name a mirror instead."""
-GPU_EXTRAS = ("triton", "adam8")
+GPU_EXTRAS = ("triton",)
 RECORD = "spikemesh-install.json"
 """A file in the environment, from which `spikemesh.errors` learns the commands that change this installation."""
 VISUAL_CPP_RUNTIME = "https://aka.ms/vc14/vc_redist.x64.exe"

@@ -89,7 +89,7 @@ def _describe_machine(report: Report) -> None:
     memory = format_bytes(hardware.memory_bytes)
     report.add(Row("hardware", f"{hardware.cpu}, {hardware.cores} cores, {memory}, {platform.platform()}", hardware))
     versions = {"python": hardware.python}
-    for package in ("spikemesh", "torch", "triton", "bitsandbytes"):
+    for package in ("spikemesh", "torch", "triton"):
         versions[package] = "none"
         with suppress(importlib.metadata.PackageNotFoundError):
             versions[package] = importlib.metadata.version(package)
