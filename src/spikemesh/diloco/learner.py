@@ -94,6 +94,8 @@ class EndedRound:
     step: int
     num_tokens: int
     is_dense: bool
+    max_guest_bytes: float | None
+    """How large the update may be if the worker is a guest, and otherwise None."""
     inner_state: Tensors
     """The state of the model's inner optimizer at the end of the round."""
 
@@ -203,10 +205,11 @@ class Learner:
         if self.mirror is not None:
             self.mirror.read_model()
 
-    def end_round(self, participation: Participation, *, is_guest: bool = False) -> EndedRound:
+    def end_round(self, participation: Participation, *, max_guest_bytes: float | None = None) -> EndedRound:
         """Start the next round, and return the one that has ended. Pass it to `compute_update`.
 
-        A guest's update is never dense, because a sealer would reject it.
+        Args:
+            max_guest_bytes: For a guest, the size that its update may have. A member passes None.
         """
         self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
@@ -217,7 +220,8 @@ class Learner:
             summary=summary,
             step=self.step,
             num_tokens=self.round_tokens,
-            is_dense=self.is_finishing and not is_guest,  # No round follows that could send the rest.
+            is_dense=self.is_finishing,  # No round follows that could send the rest.
+            max_guest_bytes=max_guest_bytes,
             inner_state=inner_state,
         )
         self.round_steps = 0
@@ -263,6 +267,13 @@ class Learner:
         return self._check_and_record(result, ended)
 
     def _compress(self, ended: EndedRound, records: RecordSet | None) -> RoundResult:
+        if ended.max_guest_bytes is not None:
+            return self.outer.compute_guest_update(
+                ended.participation.num_workers,
+                max_bytes=ended.max_guest_bytes,
+                max_change=ended.summary.max_change,
+                num_tokens=ended.num_tokens,
+            )
         if self.drift_correction is not None:
             assert records is not None
             self.drift_correction.correct_local_update(records)
@@ -276,7 +287,7 @@ class Learner:
         )
 
     def _check_and_record(self, result: RoundResult, ended: EndedRound) -> RoundResult:
-        if self.can_evaluate:
+        if self.can_evaluate and ended.max_guest_bytes is None:  # A sealer checks the loss for its guests.
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if self.drift_correction is not None:
             result = self.drift_correction.record_update(result)

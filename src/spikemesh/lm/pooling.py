@@ -15,7 +15,6 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from spikemesh.diloco.outer.config import OuterConfig
-from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.loading import read_model_config
@@ -48,8 +47,6 @@ def build_pooling_model(
     return PoolingModel(
         compute_gradient=lambda theta: get_screener().compute_gradient(theta),
         compare_losses=lambda before, after: get_screener().compare_losses(before, after),
-        compute_weight=partial(compute_update_weight, preset.outer.topk_fraction),
-        topk_fraction=preset.outer.topk_fraction,
         lr_multipliers=list_lr_multipliers(preset.model, preset.train),
     )
 

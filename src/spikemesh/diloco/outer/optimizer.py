@@ -29,7 +29,7 @@ import numpy.typing as npt
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.file_vector import FileVector
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.outer.step import compute_momentum, compute_update_weight, keep_remainder_
+from spikemesh.diloco.outer.step import compute_guest_momentum, compute_momentum, compute_update_weight, keep_remainder_
 from spikemesh.errors import InvalidData, UpdateWithheld
 from spikemesh.swarm.codec import (
     DENSE,
@@ -38,12 +38,16 @@ from spikemesh.swarm.codec import (
     WEIGHT_ONE,
     LazyTensor,
     QuantizedDelta,
+    Selection,
+    SignDelta,
     StoredVector,
     TiledTopK,
     WeightsWithDelta,
     compress,
+    encode_signs,
     encode_tiles,
     open_delta,
+    select_groups,
     sum_squares,
 )
 from spikemesh.utils.coordinates import (
@@ -52,6 +56,7 @@ from spikemesh.utils.coordinates import (
     divide_by_lr,
     is_finite,
     iter_tiles,
+    multiply_by_lr,
 )
 from spikemesh.utils.files.scratch import Scratch
 
@@ -236,6 +241,26 @@ class OuterOptimizer:
             is_clipped=bool(largest_change > math.ldexp(MAX_SENT_VALUE, self.fixed_point_exponent)),
         )
 
+    def compute_guest_update(
+        self, num_workers: int, *, max_bytes: float = math.inf, max_change: float = math.inf, num_tokens: int = 0
+    ) -> RoundResult:
+        """Like `compute_update`, but send the signs of all changes, for a sealer to add up.
+
+        Args:
+            max_bytes: The size that the guest's uplink allows. A smaller update leaves some changes for later rounds.
+        """
+        size = self.num_coordinates
+        sum_of_squares = 0.0
+        for span, local_update in self._iter_local_update():
+            sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
+        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change, max_change)
+
+        self._num_rounds += 1
+        selection = select_groups(size, max_bytes, self._num_rounds)
+        tiles = self._extract_signs(selection, compute_guest_momentum(num_workers, self._num_rounds))
+        encoded = encode_signs(tiles, size, self._scratch_folder)
+        return RoundResult(delta=encoded, weight=WEIGHT_ONE, num_tokens=num_tokens)
+
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - merged` for it."""
         for span in iter_tiles(self.num_coordinates):
@@ -251,6 +276,18 @@ class OuterOptimizer:
             keep_remainder_(local_update, sent.indices, sent.dequantize(self.fixed_point_exponent), momentum)
             sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
             self.live[span] = self.merged[span] + local_update
+            yield sent
+        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
+
+    def _extract_signs(self, selection: Selection, momentum: float) -> Iterator[SignDelta]:
+        """Like `_extract_tiles`. A group shares one scale, so the changes are first divided by their learning rates."""
+        sum_of_squares = 0.0
+        for span, local_update in self._iter_local_update():
+            relative = divide_by_lr(local_update, span, self.lr_multipliers)
+            sent = SignDelta.from_values(relative, selection)
+            keep_remainder_(relative, slice(None), sent[:], momentum)
+            sum_of_squares += sum_squares(relative)
+            self.live[span] = self.merged[span] + multiply_by_lr(relative, span, self.lr_multipliers)
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 

@@ -45,7 +45,7 @@ class RoundResult:
     """The compressed result of one round, ready to be published."""
 
     delta: Blob
-    """The sparse, quantized weight change, encoded as bytes (see `spikemesh.swarm.codec.delta`)."""
+    """The encoded weight change (see `spikemesh.swarm.codec.delta`, or for a guest `spikemesh.swarm.codec.signs`)."""
     weight: int
     """The factor by which every node multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
     num_tokens: int

@@ -5,7 +5,8 @@
     sent         = quantize(the top k values of local_update)
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
 
-Every node, including the sender, then adds `weight * sent` to its merged weights.
+Every node, including the sender, then adds `weight * sent` to its merged weights. A guest takes the same step, but sends
+the signs of all changes, and its sealer decides what is merged (see `spikemesh.swarm.pooling.outer_step`).
 
 The step needs no extra state, because the new local update stays in the worker's model:
 
@@ -38,6 +39,8 @@ MOMENTUM_WARMUP_ROUNDS = 10
 """After n rounds, the momentum is at most n / (n + this)."""
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
+MAX_GUEST_MOMENTUM = 0.6
+"""It is lower, because a sealer adds momentum too."""
 
 FULL_WEIGHT_ROUNDS = 5
 """An update counts fully unless the other workers have trained more than this many rounds during its round.
@@ -86,7 +89,14 @@ def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) ->
     return min(1 - 1 / math.cbrt(num_senders), warmup, MAX_MOMENTUM)
 
 
-def keep_remainder_(local_update: Floats, indices: npt.NDArray[np.integer], sent: Floats, momentum: float) -> None:
+def compute_guest_momentum(num_workers: int, num_rounds: int) -> float:
+    """Compute the momentum of a guest. It also stands in for the guest's last update, until the pool has arrived."""
+    return min(compute_momentum(1.0, num_workers, num_rounds), MAX_GUEST_MOMENTUM)
+
+
+def keep_remainder_(
+    local_update: Floats, indices: npt.NDArray[np.integer] | slice, sent: Floats, momentum: float
+) -> None:
     """Overwrite `local_update` [A] with the part that the worker keeps after sending `sent` [K] at `indices` [K]."""
     # This is UNSENT_DECAY * (local_update - sent) + momentum * sent, with the terms in `sent` collected.
     local_update *= np.float32(UNSENT_DECAY)

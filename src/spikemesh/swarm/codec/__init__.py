@@ -1,7 +1,7 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-The package encodes deltas, the signed records that publish them, decisions, manifests, network messages,
-tensor files, and tickets.
+The package encodes deltas, the signed records that publish them, the sign deltas of guests, decisions, manifests,
+network messages, tensor files, and tickets.
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.
@@ -62,6 +62,7 @@ from spikemesh.swarm.codec.records import (
     sign_proof,
     sign_record,
 )
+from spikemesh.swarm.codec.signs import Selection, SignDelta, encode_signs, read_signs, select_groups
 from spikemesh.swarm.codec.tensors import (
     LazyTensor,
     StoredVector,

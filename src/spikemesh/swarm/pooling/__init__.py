@@ -1,5 +1,5 @@
 """Add up the updates of a sealer's guests into one update, a *pool*, and screen out those that do not help.
 
-This is buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022). The package has only the arithmetic, and uses
-no network or clock. `swarm.roles.pooler` collects the updates and publishes the pools. See docs/design/pooling.md.
+The package has only the arithmetic, and uses no network or clock. `aggregator` screens a batch, and `outer_step` turns
+its sum into the pool. `swarm.roles.pooler` collects the updates and publishes the pools. See docs/design/pooling.md.
 """

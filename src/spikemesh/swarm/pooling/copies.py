@@ -13,17 +13,14 @@ from itertools import chain
 
 import numpy as np
 
-from spikemesh.swarm.codec import PackedDelta
-from spikemesh.swarm.pooling.deltas import read_tile
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, count_chunks
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks
 
 Fingerprint = int
 """A set of bits. Each sampled coordinate has one bit for a positive value, and one for a negative value."""
 
-SAMPLED_VALUES = 512
-"""The sample is so large that a worker's update has about this many values in it."""
+SAMPLED_COORDINATES = 8192
+"""Even the sparsest update has about 512 values in the sample."""
 MAX_SAMPLED_CHUNKS = 32
-MAX_SAMPLED_COORDINATES = 1 << 17
 
 MIN_SAMPLED_VALUES = 16
 """An update with fewer values in the sample is never a copy, because so few signs can agree by chance."""
@@ -38,26 +35,21 @@ NUM_REMEMBERED = 1024
 class CopyDetector:
     """The secret sample, and the fingerprints of recent deltas."""
 
-    def __init__(self, num_coordinates: int, topk_fraction: float, rng: np.random.Generator) -> None:
+    def __init__(self, num_coordinates: int, rng: np.random.Generator) -> None:
         # The sample lies within a few chunks, so that only those have to be decoded.
         num_chunks = count_chunks(num_coordinates)
         chunks = rng.choice(num_chunks, min(num_chunks, MAX_SAMPLED_CHUNKS), replace=False)
         starts = [int(chunk) * CHUNK_COORDINATES for chunk in chunks]
         self._spans = [slice(start, min(start + CHUNK_COORDINATES, num_coordinates)) for start in starts]
         sizes = [span.stop - span.start for span in self._spans]
-        share = min(1.0, min(SAMPLED_VALUES / topk_fraction, MAX_SAMPLED_COORDINATES) / sum(sizes))
+        share = min(1.0, SAMPLED_COORDINATES / sum(sizes))
         self._samples = [rng.choice(size, math.ceil(share * size), replace=False) for size in sizes]
         self._used: deque[Fingerprint] = deque(maxlen=NUM_REMEMBERED)
         self._unused: deque[Fingerprint] = deque(maxlen=NUM_REMEMBERED)
 
-    def take_fingerprint(self, delta: PackedDelta) -> Fingerprint:
-        parts = []
-        for span, sample in zip(self._spans, self._samples, strict=True):
-            sent = read_tile(delta, span, fixed_point_exponent=0)  # The exponent does not affect the signs.
-            chunk = np.zeros(span.stop - span.start, np.float32)
-            chunk[sent.indices] = sent.values
-            parts.append(chunk[sample])
-        values = np.concatenate(parts)
+    def take_fingerprint(self, delta: Vector) -> Fingerprint:
+        """Return the fingerprint of the changes [A]."""
+        values = np.concatenate([delta[span][sample] for span, sample in zip(self._spans, self._samples, strict=True)])
         bits = np.concatenate([values > 0, values < 0])
         return int.from_bytes(np.packbits(bits).tobytes())
 

@@ -1,4 +1,4 @@
-"""How large a pool is, how often a sealer publishes one, and how many updates it takes from each key.
+"""How large a pool is, how long a round of guests lasts, and how much one update may claim.
 
 Together these bound every node's traffic and a sealer's work, whatever the number of guests. Nodes and the planner
 share them.
@@ -8,48 +8,59 @@ from __future__ import annotations
 
 import math
 
-from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.utils.coordinates import count_chunks
 
-DENSITY_FACTOR = 8
-MAX_POOL_FRACTION = 1 / 4
+FRACTION_PER_ROUND = 0.45
+MIN_POOL_FRACTION = 0.15
+"""The sealers share that fraction of the parameters, but each pool changes at least this one."""
 
 DOWNLOAD_BYTES_PER_DAY = 24e9
-"""The pools of all sealers together have at most this size, which is what each node downloads for the guests' work."""
+"""By default, the pools of all sealers together have this size, which each node downloads for the guests' work."""
 
-MIN_INTERVAL_S = 2.0
-
-MAX_ESTABLISHED_UPDATES = 8
-"""The most updates of an established key in one batch. A fast card finishes several rounds while a T4 finishes one."""
+MIN_ROUND_S = 2.0
+"""In a shorter round, the fixed costs of publishing an update would leave little time for training."""
 
 MAX_NEW_KEYS = 64
-"""The most keys in one batch that are not established. Each of them has one update."""
-
-MAX_BATCH_UPDATES = 2 * MAX_POOL_ENTRIES
-"""Once a batch has this many updates, it takes only the first of each further key. That bounds its disk space."""
+"""The most keys in one batch that are not established."""
 
 CLOSING_SHARE = 0.5
-"""The largest share of its time that a sealer spends on closing batches. A slower sealer closes them less often."""
+"""The largest share of its time that a sealer spends on closing batches. A slower sealer has longer rounds."""
+
+MIN_UPDATES_PER_BUDGET = 64
+MAX_GUEST_FLOPS = 200e12
+FLOPS_PER_PARAMETER_AND_TOKEN = 6
+"""An update claims at most a share of the budget, and at most what a faster card than any gaming PC's could train."""
 
 
-def compute_pool_fraction(topk_fraction: float) -> float:
-    """Return the fraction of the parameters that a pool may change. It is never less than that of a worker's update."""
-    return max(topk_fraction, min(DENSITY_FACTOR * topk_fraction, MAX_POOL_FRACTION))
+def compute_pool_fraction(num_sealers: int) -> float:
+    """Return the fraction of the parameters that a pool changes."""
+    return max(FRACTION_PER_ROUND / num_sealers, MIN_POOL_FRACTION)
 
 
 def estimate_delta_bytes(num_coordinates: int, fraction: float) -> int:
-    """Estimate the encoded size of an update or a pool that changes a random `fraction` of the parameters."""
+    """Estimate the encoded size of a member's update or a pool that changes a random `fraction` of the parameters."""
     value_bits = 4.2  # A code of 4 bits, its share of a group's scale, and what its position takes beyond the entropy.
     position_bits = -sum(share * math.log2(share) for share in (fraction, 1 - fraction) if share)
     table_bytes = 128 + 14 * count_chunks(num_coordinates)  # The header, and an entry and padding for each chunk.
     return table_bytes + math.ceil(num_coordinates * (fraction * value_bits + position_bits) / 8)
 
 
-def compute_interval_s(num_coordinates: int, topk_fraction: float, num_sealers: int) -> float:
-    """Return the shortest time between two pools of one sealer.
+def compute_default_round_s(num_coordinates: int, num_sealers: int) -> float:
+    """Return the length of the guests' rounds, unless the run has set one. Each sealer publishes one pool per round.
 
-    It follows from the size of the model alone. Guests must not influence it, because it sets everybody's traffic.
+    Shorter rounds learn more, so this is the shortest length that the daily traffic permits. Guests must not influence
+    it, because it sets everybody's traffic.
     """
-    pool_bytes = estimate_delta_bytes(num_coordinates, compute_pool_fraction(topk_fraction))
-    pools_per_day = DOWNLOAD_BYTES_PER_DAY / pool_bytes
-    return max(MIN_INTERVAL_S, 86_400 * num_sealers / pools_per_day)
+    round_bytes = num_sealers * estimate_delta_bytes(num_coordinates, compute_pool_fraction(num_sealers))
+    return max(MIN_ROUND_S, 86_400 * round_bytes / DOWNLOAD_BYTES_PER_DAY)
+
+
+def compute_max_update_tokens(num_coordinates: int, *, round_s: float, budget_tokens: int, round_tokens: int) -> int:
+    """Return the most tokens that one update of a guest counts for. Nobody can check a guest's claim.
+
+    Args:
+        round_s: The length of a round. A guest that has missed a pool sends the work of two rounds.
+        round_tokens: The tokens in a member's round, which a guest may always claim too.
+    """
+    plausible_tokens = 2 * round_s * MAX_GUEST_FLOPS / (FLOPS_PER_PARAMETER_AND_TOKEN * num_coordinates)
+    return max(round_tokens, int(min(plausible_tokens, budget_tokens / MIN_UPDATES_PER_BUDGET)))

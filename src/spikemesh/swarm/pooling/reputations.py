@@ -6,7 +6,7 @@ per hour. See docs/design/pooling.md for the reason for each rule.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -60,8 +60,8 @@ class Reputations:
 
     Attributes:
         guests: The latest entry of each key, without updates or tokens. The most recently seen key comes last.
-        used_elsewhere: By key, and then by other sealer, the updates in the latest pool that lists this key. As many
-            updates of the key are dropped here.
+        used_elsewhere: For each key, the other sealers that have used an update of it. One update of the key is dropped
+            here for each of them.
         demoted: The keys that have lost their status here, and that no pool has reported yet.
         shared_reputation: The moving average of the scores of all new keys.
         room: How many updates of new keys may be used, once enough keys are established (a token bucket).
@@ -69,7 +69,7 @@ class Reputations:
     """
 
     guests: dict[bytes, PoolEntry] = field(default_factory=dict)
-    used_elsewhere: dict[bytes, Mapping[bytes, int]] = field(default_factory=dict)
+    used_elsewhere: dict[bytes, frozenset[bytes]] = field(default_factory=dict)
     demoted: set[bytes] = field(default_factory=set)
     shared_reputation: float = MIN_SHARED_REPUTATION
     room: float = 0.0
@@ -99,17 +99,16 @@ class Reputations:
                 if is_own:  # The sealer is reading its history after a restart, and had dropped those updates before.
                     self.used_elsewhere.pop(entry.key, None)
             if entry.num_updates and not is_own:
-                self.used_elsewhere[entry.key] = {**self.used_elsewhere.get(entry.key, {}), sealer: entry.num_updates}
+                self.used_elsewhere[entry.key] = self.used_elsewhere.get(entry.key, frozenset()) | {sealer}
         self.forget_oldest()
 
     def offset_use_elsewhere(self, key: bytes) -> bool:
         """Return whether an update of `key` must be dropped, to make up for one that another sealer has used."""
-        counts = self.used_elsewhere.get(key, {})
-        for sealer, count in counts.items():
-            if count:
-                self.used_elsewhere[key] = {**counts, sealer: count - 1}
-                return True
-        return False
+        sealers = self.used_elsewhere.get(key)
+        if not sealers:
+            return False
+        self.used_elsewhere[key] = sealers - {min(sealers)}
+        return True
 
     def add_score(self, update: Update, score: float) -> None:
         """Move the reputation of the update's signer toward `score`."""

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.swarm.pooling.deltas import Floats, OpenDelta, iter_passes, read_tile
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles
+from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, multiply_by_lr
 
 STEEP_RATIO = 10.0
 """A value of the gradient is *steep* above this multiple of the mean magnitude, both times their learning rates.
@@ -31,11 +30,11 @@ MAX_LOSS_RISE = 0.01
 
 @dataclass
 class Measurement:
-    """Sums over the values `d` of one update, and the capped gradient `g` at the same coordinates.
+    """Sums over the values `d` of one update, and the capped gradient `g` times the learning-rate multipliers.
 
     Attributes:
         num_values: The number of values that are not zero.
-        squared_norm: The sum of the squares of `d`, each divided by its learning-rate multiplier.
+        squared_norm: The sum of the squares of `d`.
         descent: The sum of `-g * d`, which is to first order how much the update lowers the loss.
         variance: The sum of `(g * d) ** 2`, which is the variance of `descent` if the signs of `d` are random.
     """
@@ -65,39 +64,31 @@ class Slopes:
         self._lr_multipliers = lr_multipliers
         total = 0.0
         for span in iter_tiles(gradient.shape[0]):
-            total += float(np.sum(np.abs(gradient[span]) / self._get_inverse_lrs(span), dtype=np.float64))
+            total += float(np.sum(np.abs(self._read(span)), dtype=np.float64))
         self._mean_slope = total / gradient.shape[0]
 
     @property
     def is_finite(self) -> bool:
         return math.isfinite(self._mean_slope)
 
-    def measure(self, deltas: Sequence[OpenDelta], fixed_point_exponent: int) -> list[Measurement]:
-        """Compare each delta with the gradient, whose steep slopes are capped."""
+    def measure(self, deltas: Sequence[Vector]) -> list[Measurement]:
+        """Compare each guest's delta [A] with the gradient, whose steep slopes are capped."""
         measurements = [Measurement() for _ in deltas]
-        for span, group in iter_passes(deltas, self._gradient.shape[0]):
-            inverse_lrs = self._get_inverse_lrs(span)
-            limits = np.float32(STEEP_RATIO * self._mean_slope) * inverse_lrs
-            slopes = np.clip(self._gradient[span], -limits, limits)
-            for position, delta in group.items():
-                indices, sent = read_tile(delta, span, fixed_point_exponent)
-                values = sent.astype(np.float64)
-                products = slopes[indices] * values
-                measurement = measurements[position]
-                measurement.num_values += int(np.count_nonzero(values))
-                measurement.squared_norm += float(np.square(values * inverse_lrs[indices]).sum())
-                measurement.descent -= float(products.sum())
-                measurement.variance += float(np.square(products).sum())
+        for span in iter_tiles(self._gradient.shape[0]):
+            # A score does not depend on the gradient's scale. Near 1, the squares below cannot underflow.
+            slopes = self._read(span) / np.float32(self._mean_slope or 1.0)
+            np.clip(slopes, -STEEP_RATIO, STEEP_RATIO, out=slopes)
+            for delta, measurement in zip(deltas, measurements, strict=True):
+                values = delta[span]
+                products = slopes * values
+                measurement.num_values += int(np.count_nonzero(values != 0))
+                measurement.squared_norm += float(values @ values)
+                measurement.descent -= float(slopes @ values)
+                measurement.variance += float(products @ products)
         return measurements
 
-    def find_overshoot(self, span: slice, changes: Floats) -> npt.NDArray[np.bool_]:
-        """Return which of the `changes` at the coordinates `span` would climb a steep slope."""
-        limits = np.float32(STEEP_RATIO * self._mean_slope) * self._get_inverse_lrs(span)
-        is_overshoot: npt.NDArray[np.bool_] = self._gradient[span] * np.sign(changes) > limits
-        return is_overshoot
-
-    def _get_inverse_lrs(self, span: slice) -> Floats:
-        return divide_by_lr(np.ones(span.stop - span.start, np.float32), span, self._lr_multipliers)
+    def _read(self, span: slice) -> npt.NDArray[np.float32]:
+        return multiply_by_lr(self._gradient[span], span, self._lr_multipliers)
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from spikemesh.utils.coordinates.vector import (
     divide_by_lr,
     is_finite,
     iter_tiles,
+    multiply_by_lr,
 )
 
 __all__ = [
@@ -43,4 +44,5 @@ __all__ = [
     "get_initial_shapes",
     "is_finite",
     "iter_tiles",
+    "multiply_by_lr",
 ]

@@ -42,13 +42,29 @@ def divide_by_lr(
 ) -> npt.NDArray[np.float32]:
     """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
     result = changes.copy()
-    for multiplier in multipliers:
-        start = max(multiplier.span.start - span.start, 0)
-        stop = multiplier.span.stop - span.start
-        # A factor of 0 means a frozen tensor, which has no changes to rescale.
-        if multiplier.factor and stop > 0 and start < len(result):
-            result[start:stop] /= np.float32(multiplier.factor)
+    for part, factor in _iter_factors(span, multipliers):
+        if factor:  # A factor of 0 means a frozen tensor, which has no changes to rescale.
+            result[part] /= factor
     return result
+
+
+def multiply_by_lr(
+    values: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier]
+) -> npt.NDArray[np.float32]:
+    """Return a copy of the `values` at the coordinates `span`, times their learning-rate multipliers."""
+    result = values.copy()
+    for part, factor in _iter_factors(span, multipliers):
+        result[part] *= factor
+    return result
+
+
+def _iter_factors(span: slice, multipliers: Sequence[LrMultiplier]) -> Iterator[tuple[slice, np.float32]]:
+    """Yield the factor of each multiplier that overlaps `span`, and the overlap as a slice of that span's values."""
+    for multiplier in multipliers:
+        start = max(multiplier.span.start, span.start)
+        stop = min(multiplier.span.stop, span.stop)
+        if start < stop:
+            yield slice(start - span.start, stop - span.start), np.float32(multiplier.factor)
 
 
 def iter_tiles(num_coordinates: int) -> Iterator[slice]:
