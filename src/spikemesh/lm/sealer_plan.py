@@ -19,12 +19,9 @@ from spikemesh.lm.size import estimate_footprint
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_optimizer_bytes
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
-from spikemesh.swarm.pooling.deltas import DELTAS_PER_PASS
 from spikemesh.swarm.pooling.limits import (
     CLOSING_SHARE,
-    MAX_BATCH_UPDATES,
-    MAX_ESTABLISHED_UPDATES,
-    compute_interval_s,
+    compute_default_round_s,
     compute_pool_fraction,
     estimate_delta_bytes,
 )
@@ -109,11 +106,11 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
         return host_s + estimate_device_s(preset, tokens_per_s, num_updates)
 
     # A sealer publishes nothing for an empty batch, and a smaller pool for a small batch.
-    interval_s = max(compute_interval_s(num_parameters, topk_fraction, num_sealers), round_s / own_guests)
+    interval_s = max(compute_default_round_s(num_parameters, num_sealers), round_s / own_guests)
     interval_s = _stretch_interval(interval_s, round_s, estimate_busy_s)
     updates_per_guest = interval_s / round_s
     batch_updates = own_guests * updates_per_guest
-    pool_fraction = min(compute_pool_fraction(topk_fraction), 1 - math.pow(1 - topk_fraction, batch_updates))
+    pool_fraction = compute_pool_fraction(num_sealers)
     pool_bytes = estimate_delta_bytes(num_parameters, pool_fraction)
 
     busy_s = estimate_busy_s(interval_s)
@@ -122,14 +119,10 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     upload_bytes = (1 + PROTOCOL_OVERHEAD) * min(SERVED_COPIES, num_receivers) * pool_bytes
     link_bytes = mbit * 1e6 / 8 * interval_s
     max_upload_bytes = min(link_bytes, (1 + PROTOCOL_OVERHEAD) * num_receivers * pool_bytes)
-    batch_load = max(
-        min(own_guests, batch_updates) / MAX_POOL_ENTRIES,
-        batch_updates / MAX_BATCH_UPDATES,
-        min(batch_updates, updates_per_guest) / MAX_ESTABLISHED_UPDATES,
-    )
+    batch_load = own_guests / MAX_POOL_ENTRIES
 
     training_bytes = estimate_device_bytes(preset.model, preset.train, on_cpu=False, half=True, checkpointing=True)
-    open_delta_bytes = round(min(batch_updates, DELTAS_PER_PASS) * footprint.update_bytes) + pool_bytes
+    open_delta_bytes = pool_bytes
     return SealerPlan(
         num_sealers=num_sealers,
         interval_s=interval_s,
@@ -148,7 +141,7 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
         max_upload_bytes_per_s=max(upload_bytes, max_upload_bytes) / interval_s,
         device_bytes=training_bytes - estimate_optimizer_bytes(preset.model, preset.train),
         host_bytes=PROCESS_BYTES + estimate_host_bytes(num_parameters) + open_delta_bytes,
-        scratch_bytes=footprint.estimate_pooling_bytes(batch_updates),
+        scratch_bytes=footprint.estimate_pooling_bytes(math.ceil(batch_updates), num_sealers),
     )
 
 
@@ -175,6 +168,6 @@ def estimate_device_s(preset: Preset, tokens_per_s: float, batch_updates: float)
     computing_s = (1 + 2 * FORWARD_SHARE) * num_tokens / tokens_per_s
     num_weight_copies = 3
     # The gradient is read once to check that it is finite, and once for each group of updates.
-    num_gradient_copies = 1 + math.ceil(batch_updates / DELTAS_PER_PASS)
+    num_gradient_copies = 2
     copied_bytes = (num_weight_copies + num_gradient_copies) * WEIGHT_BYTES * preset.model.layout.num_parameters
     return computing_s + copied_bytes / COPY_BYTES_PER_S

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import shutil
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Annotated
@@ -31,11 +31,12 @@ from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
-from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.codec import Selection, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.pooling.limits import MAX_BATCH_UPDATES, compute_pool_fraction, estimate_delta_bytes
-from spikemesh.swarm.pooling.remainder import REMAINDER_BYTES
+from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
+from spikemesh.swarm.pooling.outer_step import STATE_BYTES
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -53,7 +54,7 @@ LIVE_COPIES = 2
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
 POOLING_COPIES = 2
-"""While a sealer closes a batch of guests' updates, it collects the next batch, and has its old and new remainder."""
+"""While a sealer closes a batch of guests' updates, it collects the next batch, and has its old and new outer state."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -102,6 +103,15 @@ class Footprint:
         """The size of an update that changes random parameters."""
         return estimate_delta_bytes(self.num_parameters, self.topk_fraction)
 
+    @property
+    def guest_update_bytes(self) -> int:
+        """The size of a guest's update, which has the sign of every change. A guest with a slow uplink sends less."""
+        return Selection().count_bytes(self.num_parameters)
+
+    def as_pool(self, num_sealers: int) -> Footprint:
+        """Return the footprint in a public run, whose nodes store and send the pools of `num_sealers` as updates."""
+        return replace(self, topk_fraction=compute_pool_fraction(num_sealers))
+
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `--keep-gb` stores."""
         return max(round(keep_gb * 1e9), MIN_BUDGET_DELTAS * max_delta_bytes(self.num_parameters))
@@ -117,11 +127,10 @@ class Footprint:
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
-    def estimate_pooling_bytes(self, batch_updates: float = MAX_BATCH_UPDATES) -> int:
+    def estimate_pooling_bytes(self, batch_updates: int = MAX_POOL_ENTRIES, num_sealers: int = 1) -> int:
         """Estimate the peak size of the temporary files with which a sealer pools batches of this many updates."""
-        pool_bytes = estimate_delta_bytes(self.num_parameters, compute_pool_fraction(self.topk_fraction))
-        copy_bytes = REMAINDER_BYTES * self.num_parameters + batch_updates * self.update_bytes
-        return round(POOLING_COPIES * copy_bytes) + pool_bytes
+        copy_bytes = STATE_BYTES * self.num_parameters + batch_updates * self.guest_update_bytes
+        return POOLING_COPIES * copy_bytes + self.as_pool(num_sealers).update_bytes
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""

@@ -8,7 +8,7 @@ worker. In a public run, the sealers' pools have a fixed rate.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ from spikemesh.run.capacity import (
 )
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.pooling.limits import compute_interval_s, compute_pool_fraction
+from spikemesh.swarm.pooling.limits import compute_default_round_s
 from spikemesh.utils.units import format_bytes
 
 DAY_S = 86_400
@@ -60,7 +60,7 @@ def describe_usage(folder: Path, genesis: Genesis, config: NodeConfig, training:
     own = read_footprint(genesis, None if training is None else training.state_bytes)
     received = own
     if genesis.is_public:  # A pool may hold a single update, so there can be as many pools as updates.
-        received = replace(own, topk_fraction=compute_pool_fraction(own.topk_fraction))
+        received = own.as_pool(num_sealers=1)
     num_updates = math.inf
     if genesis.budget_tokens is not None and genesis.round_tokens is not None:
         num_updates = math.ceil(genesis.budget_tokens / genesis.round_tokens)
@@ -119,7 +119,7 @@ def _estimate_traffic(
         own_bytes = count_bytes(DAY_S * training.tokens_per_s / genesis.round_tokens, own)
         data_bytes = (1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day
     if genesis.is_public:
-        pools_per_day = DAY_S / compute_interval_s(own.num_parameters, own.topk_fraction, num_sealers=1)
+        pools_per_day = DAY_S / compute_default_round_s(own.num_parameters, num_sealers=1)
         download_bytes = count_bytes(pools_per_day, received)
         upload_bytes = download_bytes + own_bytes
         condition = "if the run has many guests, and less otherwise"
