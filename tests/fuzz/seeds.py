@@ -60,6 +60,20 @@ def make_deltas() -> list[bytes]:
     return seeds
 
 
+def make_sign_deltas() -> list[bytes]:
+    """Return sign deltas with several strides, each after the index of its model size."""
+    rng = np.random.default_rng(0)
+    seeds = []
+    for index, size in enumerate(MODEL_SIZES):
+        # The denser deltas of the largest model would be longer than the fuzzer's inputs.
+        for stride in (4, 16) if size > CHUNK_COORDINATES else (1, 2):
+            delta = codec.SignDelta.from_values(
+                rng.standard_normal(size, np.float32), codec.Selection(stride, stride - 1)
+            )
+            seeds.append(bytes([index]) + codec.encode_signs([delta], size))
+    return seeds
+
+
 def make_records() -> list[bytes]:
     with_vector, _ = make_update(3, 1, clock=RUN.next_clock, version_vector=RUN.make_version_vector(peer_id(3)))
     return [record.wire[SIGNATURE_BYTES:] for record in (*RECORDS[:3], with_vector)]

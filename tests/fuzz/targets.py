@@ -91,6 +91,19 @@ def check_delta(data: bytes) -> bool:
 _make_zero = cache(crdt.Accumulator.zero)
 
 
+def check_signs(data: bytes) -> bool:
+    size, wire = seeds.split_delta_input(data)
+    if (delta := try_decode(codec.read_signs, wire, num_coordinates=size)) is None:
+        return False
+    assert codec.encode_signs([delta], size) == wire
+    values = delta[:]
+    assert values.shape == (size,) and np.isfinite(values).all()
+    assert np.array_equal(codec.SignDelta.from_values(values, delta.selection)[:], values)
+    start = zlib.crc32(data) % size
+    assert np.array_equal(delta[start:], values[start:])
+    return True
+
+
 def check_record(body: bytes) -> bool:
     if (record := try_decode(codec.decode_stored_record, SIGNATURE + body, run_id=RUN_ID)) is None:
         return False
@@ -222,6 +235,7 @@ def _open_scratch_file() -> tuple[IO[bytes], Path]:
 TARGETS = {
     "safetensors": Target(check_safetensors, seeds.make_tensor_files, mutate_header),
     "delta": Target(check_delta, seeds.make_deltas, mutate_delta),
+    "signs": Target(check_signs, seeds.make_sign_deltas),
     "record": Target(check_record, seeds.make_records, mutate_msgpack),
     "decision": Target(check_decision, seeds.make_decisions, mutate_msgpack),
     "roster": Target(check_roster, seeds.make_rosters, mutate_msgpack),

@@ -20,6 +20,7 @@ from tests.hang import HANG_S
 
 DECODERS = [
     ("delta", codec, "read_delta"),
+    ("signs", codec, "read_signs"),
     ("record", codec, "decode_stored_record"),
     ("decision", decisions, "_decode_body"),
     ("roster", decisions, "split_roster"),

@@ -5,9 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling.screening import MAX_LOSS_RISE, LossRise
-from tests.swarm.pooling.toy import ToyRun, count_used
+from tests.swarm.pooling.toy import ToyRun, count_used, count_used_beside_poison
 
 
 def get_loss(run: ToyRun) -> float:
@@ -23,7 +22,7 @@ def measure_gain(num_honest: int, num_attackers: int, scale: float) -> tuple[flo
     for _ in range(20):
         batch = run.submit_all(range(num_honest))
         batch += [run.submit(num_honest + index, scale * run.train()) for index in range(num_attackers)]
-        num_used += count_used(run.close(batch, num_workers=num_honest).rejections[:num_honest])
+        num_used += count_used(run.close(batch).rejections[:num_honest])
     return start - get_loss(run), num_used
 
 
@@ -45,12 +44,6 @@ def test_keys_with_huge_updates_cannot_have_the_others_rejected() -> None:
         start = get_loss(run)
         rejection = run.close(batch).rejections[0]
         assert rejection is None and get_loss(run) <= start
-
-
-def test_a_tiny_signed_weight_spends_no_budget() -> None:
-    run = ToyRun()
-    run.establish([0, 1])
-    assert run.close([run.submit(0), run.submit(1, weight=1)]).rejections == (None, Rejection.EMPTY)
 
 
 def test_many_small_rises_of_the_loss_are_as_harmful_as_one_large_one() -> None:
@@ -92,16 +85,4 @@ def test_one_update_at_three_sealers_counts_once_on_average_even_if_their_pools_
 
 
 def test_new_keys_cannot_have_the_pools_of_a_few_established_keys_withheld() -> None:
-    run = ToyRun()
-    run.establish([0, 1])
-    run.sealer = run.make_sealer(
-        compare_losses=lambda before, after: (np.ones(2), np.full(2, 1.0 + (before[:1] != after[:1]).item()))
-    )
-    is_other = np.arange(len(run.theta)) > 0
-    num_used = 0
-    for attacker in range(100, 121):
-        poison = run.train()
-        poison[0] = 0.1
-        batch = [*(run.submit(guest, run.train() * is_other) for guest in (0, 1)), run.submit(attacker, poison)]
-        num_used += count_used(run.close(batch).rejections[:-1])
-    assert num_used >= 0.85 * 20 * 2
+    assert 0.85 * 20 * 2 <= count_used_beside_poison(ToyRun(), [0, 1], num_batches=21) < 21 * 2

@@ -1,113 +1,167 @@
-"""Tests for the arithmetic of a pool: weights, clipping, the remainder, the budget and withholding."""
+"""Tests for the arithmetic of a batch: the number of workers, clipping, the state, the budget and withholding."""
 
 from __future__ import annotations
 
 import tracemalloc
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import pytest
 
 from spikemesh.errors import DataUnavailable
-from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, WeightsWithDelta, open_delta
-from spikemesh.swarm.pooling import aggregator, deltas
+from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta
+from spikemesh.swarm.codec.signs import GROUP_SIZE, STRIDES
+from spikemesh.swarm.pooling import aggregator
 from spikemesh.swarm.pooling.aggregator import Submitted
-from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO
+from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, OVERSIZED_RATIO
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch
-from tests.swarm.pooling.toy import EXPONENT, ROUND_TOKENS, TOPK, ToyRun, count_used, get_values, make_key, to_dense
+from tests.swarm.pooling.toy import EXPONENT, GAINS, ROUND_TOKENS, ToyRun, count_used, get_values, make_key, to_dense
+
+LARGE_RATIO = 0.75 * OVERSIZED_RATIO
+"""An update of this multiple of the typical norm is clipped, and used."""
 
 
-def find_factor(total: Any, updates: list[Submitted], index: int) -> float:
-    """Return the factor with which one of the `updates` is a part of their weighted sum `total`."""
-    factors = np.linalg.lstsq(np.stack([get_values(update) for update in updates], 1), total)[0]
-    return float(factors[index])
+def find_step(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
+    """Close `batch` without momentum, and return the step [A]."""
+    run.sealer.clear_state()
+    run.close(batch, **options)
+    assert run.sealer.state is not None
+    return run.sealer.state.velocity[:]
 
 
-@pytest.mark.parametrize("num_guests", [1, 5, 40])
-def test_the_pools_and_the_remainder_add_up_to_the_weighted_updates(num_guests: int) -> None:
+def find_factors(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
+    """Close `batch`, and return the factor with which each update is a part of the step."""
+    updates = np.stack([update.delta[GAINS] for update in batch], axis=1)
+    return np.linalg.lstsq(updates, find_step(run, batch, **options)[GAINS])[0]
+
+
+def count_workers(run: ToyRun, guests: Sequence[int], **options: Any) -> int:
+    """Close a batch of honest `guests`, and return the number by which the sealer divides their sum."""
+    return round(1 / find_factors(run, run.submit_all(guests), **options).max())
+
+
+@pytest.mark.parametrize(("num_guests", "num_sealers"), [(1, 1), (5, 2), (40, 8)])
+def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(num_guests: int, num_sealers: int) -> None:
     run = ToyRun()
-    expected = run.theta.copy()
-    for _ in range(4):
-        batch = run.submit_all(range(num_guests))
-        closed = run.close(batch, num_workers=64)
+    for _ in range(3):
+        closed = run.close(run.submit_all(range(num_guests)), num_sealers=num_sealers)
         assert count_used(closed.rejections) == num_guests
-        assert np.count_nonzero(to_dense(closed.delta, len(expected))) <= compute_pool_fraction(TOPK) * len(expected)
-        expected += sum(map(get_values, batch)) / 64
-    assert run.sealer.remainder is not None
-    np.testing.assert_allclose(run.theta + run.sealer.remainder.read(slice(0, len(expected))), expected, atol=2e-6)
-    assert run.calls == {"gradient": 4, "losses": 4}
+        fraction = np.count_nonzero(to_dense(closed.delta, len(run.theta))) / len(run.theta)
+        assert fraction == pytest.approx(compute_pool_fraction(num_sealers), abs=0.001)
+        assert closed.loss_change is not None and closed.loss_change < 0
+    assert run.calls == {"gradient": 3, "losses": 3}
 
 
-def test_a_small_batch_makes_a_small_pool() -> None:
+def test_neither_tokens_nor_the_signed_weight_give_an_update_weight() -> None:
     run = ToyRun()
-    for _ in range(10):
-        closed = run.close([run.submit(0)])
-    assert np.count_nonzero(to_dense(closed.delta, len(run.theta))) <= 2 * TOPK * len(run.theta)
+    batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2)._replace(num_tokens=7)]
+    assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-4)
+    credits = [(entry.num_updates, entry.num_tokens) for entry in run.pools[-1].update.pool or ()]
+    assert credits == [(1, ROUND_TOKENS), (1, ROUND_TOKENS), (1, 7)]
 
 
-@pytest.mark.parametrize(
-    ("num_workers", "own_weight", "num_updates", "expected"),
-    [(8, 1, 1, 1 / 8), (8, 1 / 32, 1, 1 / 32), (1, 1, 1, 1 / 2), (1, 1, 8, 1 / 8)],
-)
-def test_an_update_is_weighted_once(num_workers: int, own_weight: float, num_updates: int, expected: float) -> None:
+@pytest.mark.parametrize("stride", STRIDES[1:])
+def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
+    run = ToyRun(size=16_384)
+    for _ in range(6):
+        closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=stride)])
+        assert count_used(closed.rejections) == 4
+    assert run.get(3).is_established
+
+
+# --- The number of workers
+
+
+@pytest.mark.parametrize("num_idle_rounds", [0, 3])
+def test_the_first_pool_assumes_that_each_sealer_has_as_many_guests(num_idle_rounds: int) -> None:
     run = ToyRun()
-    batch = [run.submit(0, weight=int(own_weight * WEIGHT_ONE)) for _ in range(num_updates)]
-    closed = run.close(batch, num_workers=num_workers)
-    np.testing.assert_allclose(run.get_published_sum(closed), expected * sum(map(get_values, batch)), atol=1e-7)
-    assert [(entry.num_updates, entry.num_tokens, entry.seq) for entry in closed.entries] == [
-        (num_updates, num_updates * ROUND_TOKENS, num_updates)
-    ]
+    for _ in range(num_idle_rounds):
+        run.close([], num_sealers=3)
+    assert [count_workers(run, range(4), num_sealers=3) for _ in range(2)] == [12, 4]
 
 
-def test_the_keys_of_the_batch_count_as_workers() -> None:
+def test_members_and_the_guests_of_other_sealers_count_until_they_have_missed_two_rounds() -> None:
     run = ToyRun()
-    batch = run.submit_all(range(16))
-    assert find_factor(run.get_published_sum(run.close(batch, num_workers=0)), batch, 0) == pytest.approx(1 / 16)
+    run.close(run.submit_all(range(10, 15)), run.make_sealer())
+    run.sealer.observe(*run.pools[-1], is_own=False)
+    assert count_workers(run, range(2), num_members=3) == 2 + 5 + 3
+    assert [count_workers(run, range(2), num_members=1) for _ in range(2)] == [2 + 5 + 3, 2 + 1]
 
 
-@pytest.mark.parametrize("scale", [4.5, 10])
+def test_a_sealer_without_guests_forgets_workers_too() -> None:
+    run = ToyRun()
+    run.close([], num_members=5)
+    run.close([])
+    assert count_workers(run, range(2)) == 2
+
+
+def test_a_guest_that_has_left_this_sealer_stops_counting_at_once() -> None:
+    run = ToyRun()
+    assert [count_workers(run, range(num_guests)) for num_guests in (6, 2)] == [6, 2]
+
+
+def test_a_guest_that_has_changed_its_sealer_counts_once() -> None:
+    run = ToyRun()
+    run.close(run.submit_all(range(3)))
+    run.sealer = run.make_sealer()
+    run.close(run.submit_all(range(2)))  # These updates are dropped, to make up for those at the first sealer.
+    assert count_workers(run, range(2)) == 3
+
+
+def test_rejected_keys_do_not_dilute_the_others() -> None:
+    run = ToyRun()
+    run.establish(range(2))
+    batch = run.submit_all(range(2)) + [run.submit(guest, -run.train()) for guest in range(2, 6)]
+    assert find_factors(run, batch) == pytest.approx([1 / 2] * 2 + [0] * 4, abs=1e-4)
+
+
+# --- Screening and clipping
+
+
+@pytest.mark.parametrize("scale", [LARGE_RATIO, 2 * OVERSIZED_RATIO])
 def test_scaled_updates_are_clipped_or_dropped_even_if_half_of_the_keys_send_them_from_the_start(scale: float) -> None:
     run = ToyRun()
 
     def compute_losses(theta: Vector) -> np.ndarray:
-        """Curve the loss so much that a scaled step overshoots."""
-        return (np.square(theta[:]) + 300 * np.square(theta[:] - run.theta)).reshape(16, -1).mean(1)
+        """Prefer the shorter of two steps, as a loss does if the longer one overshoots."""
+        return 1 + np.square(theta[:] - run.theta).reshape(16, -1).mean(1)
 
     run.sealer = run.make_sealer(compare_losses=lambda before, after: (compute_losses(before), compute_losses(after)))
     batch = run.submit_all(range(8)) + [run.submit(guest, scale * run.train()) for guest in range(8, 16)]
-    closed = run.close(batch, num_workers=16)
-    total = run.get_published_sum(closed)
-    assert find_factor(total, batch, 0) == pytest.approx(1 / 16)
-    if scale == 10:
-        assert closed.rejections[8:] == (Rejection.OVERSIZED,) * 8
-    else:
-        assert find_factor(total, batch, 15) == pytest.approx(MAX_NORM_RATIO / scale / 16, rel=0.15)
+    expected = [1 / 16] * 8 + [MAX_NORM_RATIO / scale / 16] * 8 if scale == LARGE_RATIO else [1 / 8] * 8 + [0] * 8
+    assert find_factors(run, batch) == pytest.approx(expected, rel=0.05, abs=1e-5)
 
 
 @pytest.mark.parametrize("scale", [0.1, 4])
 def test_new_keys_do_not_set_the_clipping_norm(scale: float) -> None:
     run = ToyRun()
     run.establish([0])
-    run.sealer.clear_remainder()
     batch = [run.submit(0)] + [run.submit(guest, scale * run.train()) for guest in range(1, 16)]
-    total = run.get_published_sum(run.close(batch, num_workers=16))
-    assert find_factor(total, batch, 0) == pytest.approx(1 / 16)
-    assert find_factor(total, batch, 1) * scale <= 1.2 * MAX_NORM_RATIO / 16
+    factors = find_factors(run, batch)
+    assert factors[0] == pytest.approx(1 / 16, rel=1e-4)
+    assert factors[1] * scale <= 1.2 * MAX_NORM_RATIO / 16
 
 
-def test_norms_and_selection_divide_by_the_learning_rate() -> None:
+def test_the_step_is_no_longer_than_the_mean_of_the_clipped_updates() -> None:
     run = ToyRun()
-    half = len(run.theta) // 2
-    run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(slice(0, half), 0.02)])
-    is_slow = np.arange(2 * half) < half
-    batch = [run.submit(guest, run.train() * (0.02 * is_slow).astype(np.float32)) for guest in range(16)]
-    batch += [run.submit(guest, run.train() * ~is_slow) for guest in range(16, 32)]
-    closed = run.close(batch)
-    assert count_used(closed.rejections) == 32
-    assert find_factor(run.get_published_sum(closed), batch, 31) == pytest.approx(1 / 32)
-    assert 0.4 < is_slow[np.flatnonzero(to_dense(closed.delta, 2 * half))].mean() < 0.6
+    run.establish(range(8))
+    honest = run.submit_all(range(6))
+    batch = honest + [run.submit(guest, LARGE_RATIO * run.train()) for guest in (6, 7)]
+    max_norm = MAX_NORM_RATIO * max(np.linalg.norm(get_values(update)) for update in honest)
+    clipped = [values * min(1, max_norm / np.linalg.norm(values)) for values in map(get_values, batch)]
+    limit = np.linalg.norm(np.mean(clipped, axis=0))
+    assert 0.9 * limit < np.linalg.norm(find_step(run, batch)) <= limit
+
+
+def test_changes_to_a_frozen_tensor_earn_no_reputation() -> None:
+    run = ToyRun()
+    run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(GAINS, 0.0)])
+    changes = run.train()
+    changes[GAINS.stop :] = 0
+    assert run.close([run.submit(0, changes), run.submit(1)]).rejections == (Rejection.LOW_REPUTATION, None)
 
 
 def test_a_few_huge_gradients_do_not_decide_a_score() -> None:
@@ -115,29 +169,16 @@ def test_a_few_huge_gradients_do_not_decide_a_score() -> None:
     changes = run.train()
     changes[0] = 0.1
     gradient = run.theta.copy()
-    gradient[0] = 1000.0
+    gradient[0] = 3000.0
     closed = run.close([run.submit(0, changes)], run.make_sealer(compute_gradient=lambda _: gradient))
     assert closed.rejections == (None,)
 
 
-def test_a_pool_does_not_climb_a_steep_slope() -> None:
-    run = ToyRun()
-    changes = run.train()
-    changes[:3] = 0.1
-    gradient = run.theta.copy()
-    gradient[:3] = [50.0, -50.0, 1.0]
-    run.sealer = run.make_sealer(compute_gradient=lambda _: gradient)
-    update = run.submit(0, changes)
-    expected = get_values(update) / 4
-    expected[0] = 0
-    np.testing.assert_allclose(run.get_published_sum(run.close([update])), expected, atol=1e-7)
-
-
 def test_nearly_empty_updates_earn_no_tokens() -> None:
-    run = ToyRun()
+    run = ToyRun(size=round(2 * GROUP_SIZE / aggregator.MIN_VALUES_RATIO))
     run.establish(range(4))
     few_values = np.zeros_like(run.theta)
-    few_values[:2] = -run.theta[:2]
+    few_values[:GROUP_SIZE] = -0.2 * run.theta[:GROUP_SIZE]
     batch = [run.submit(0, 0.01 * run.train()), run.submit(1, few_values), run.submit(2, 0 * few_values), run.submit(3)]
     closed = run.close(batch)
     assert closed.rejections == (Rejection.EMPTY, Rejection.EMPTY, Rejection.EMPTY, None)
@@ -183,7 +224,7 @@ def test_a_pool_is_withheld_if_it_raises_the_loss_by_well_more_than_noise(
     run.close(run.submit_all(range(3)))
     closed = run.close(run.submit_all(range(3)))
     assert closed.rejections == (Rejection.WITHHELD if is_withheld else None,) * 3
-    assert (not closed.entries) == (run.sealer.remainder is None) == is_withheld
+    assert (not closed.entries) == (run.sealer.state is None) == is_withheld
 
 
 def test_a_gradient_that_is_not_finite_costs_no_reputation() -> None:
@@ -191,39 +232,77 @@ def test_a_gradient_that_is_not_finite_costs_no_reputation() -> None:
     run.establish([0])
     sealer = run.make_sealer(compute_gradient=lambda theta: theta * np.nan)
     guests = dict(sealer.guests)
-    assert Rejection.WITHHELD in run.close([run.submit(0), run.submit(0)], sealer).rejections
+    assert run.close([run.submit(0)], sealer).rejections == (Rejection.WITHHELD,)
     assert sealer.guests == guests
 
 
-def test_a_batch_can_be_closed_again_after_an_outage() -> None:
-    run = ToyRun()
-    outages = [DataUnavailable("no text")]
-
-    def compare_losses(*_: object) -> Any:
-        if outages:
-            raise outages.pop()
-        return np.ones(4), np.ones(4)
-
-    run.sealer = run.make_sealer(compare_losses=compare_losses)
-    batch = run.submit_all(range(4))
-    with pytest.raises(DataUnavailable):
-        run.close(batch)
-    assert not run.sealer.guests
-    np.testing.assert_allclose(run.get_published_sum(run.close(batch)), sum(map(get_values, batch)) / 4, atol=1e-7)
+# --- The state
 
 
-def test_the_result_does_not_depend_on_tiles_passes_or_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    def compute_pool() -> tuple[bytes, object]:
+@pytest.mark.parametrize("is_cleared", [True, False])
+def test_only_the_state_carries_earlier_batches_into_a_pool(is_cleared: bool) -> None:
+    def compute_second_pool(first_guests: range) -> bytes:
+        run = ToyRun()
+        batch = run.submit_all(range(4))
+        run.close(run.submit_all(first_guests))
+        if is_cleared:
+            run.sealer.clear_state()
+        return bytes(run.close(batch).delta)
+
+    assert (compute_second_pool(range(10, 12)) == compute_second_pool(range(20, 25))) == is_cleared
+
+
+@pytest.mark.parametrize("function", ["compute_gradient", "compare_losses"])
+def test_a_failed_measurement_changes_nothing(function: str) -> None:
+    def compute_pools(num_outages: int) -> list[object]:
+        run = ToyRun()
+        functions: dict[str, Any] = {
+            "compute_gradient": lambda theta: theta[:],
+            "compare_losses": lambda *_: (np.ones(4), np.ones(4)),
+        }
+        outages: list[Exception] = []
+
+        def measure(*weights: Vector) -> Any:
+            if outages:
+                raise outages.pop()
+            return functions[function](*weights)
+
+        run.sealer = run.make_sealer(**functions | {function: measure})
+        pools: list[object] = []
+        for num_members in (0, 5, 0, 0):
+            batch = run.submit_all(range(4))
+            outages += [DataUnavailable("no text")] * num_outages
+            while outages:
+                with pytest.raises(DataUnavailable):
+                    run.close(batch, num_sealers=3, after_s=0)
+            closed = run.close(batch, num_members=num_members, num_sealers=3)
+            assert count_used(closed.rejections) == 4
+            pools.append((bytes(closed.delta), closed.entries))
+        return pools
+
+    assert compute_pools(num_outages=2) == compute_pools(num_outages=0)
+
+
+def test_the_result_does_not_depend_on_tiles_or_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    def compute_outcome() -> tuple[np.ndarray, np.ndarray, object]:
         run = ToyRun(size=2 * CHUNK_COORDINATES + 1600)
         run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(slice(1000, CHUNK_COORDINATES + 5), 2.0)])
-        closed = run.close(run.submit_all(range(5)) + run.submit_noise([5]))
-        return bytes(closed.delta), closed.entries
+        start = run.theta
+        for _ in range(2):
+            closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=4), run.submit(4, -run.train())])
+        assert run.sealer.state is not None
+        return run.sealer.state.velocity[:], run.theta - start, closed.rejections
 
-    expected = compute_pool()
-    monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
-    monkeypatch.setattr(deltas, "DELTAS_PER_PASS", 2)
+    expected = compute_outcome()
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
-    assert compute_pool() == expected
+    np.testing.assert_equal(compute_outcome(), expected)
+
+    # Tiles break the ties of top-k differently, which moves a few values from one pool to the next.
+    monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
+    *vectors, rejections = compute_outcome()
+    assert rejections == expected[-1]
+    for values, expected_values in zip(vectors, expected, strict=False):
+        assert np.linalg.norm(values - expected_values) < 0.1 * np.linalg.norm(expected_values)
 
 
 def test_any_slice_of_the_weights_with_a_pool_can_be_read() -> None:
@@ -238,7 +317,6 @@ def test_any_slice_of_the_weights_with_a_pool_can_be_read() -> None:
 @pytest.mark.long
 def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
-    monkeypatch.setattr(deltas, "DELTAS_PER_PASS", 2)
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
 
     def measure_peak_bytes(num_chunks: int, num_guests: int) -> int:
@@ -247,12 +325,12 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
         batch = run.submit_all(range(num_guests))
         tracemalloc.start()
         try:
-            closed = sealer.close_batch(batch, run.theta, active_workers=(), now_s=0, max_tokens=None)
+            closed = sealer.close_batch(batch, run.theta, num_sealers=1, now_s=0, max_tokens=None)
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
 
     measure_peak_bytes(1, 1)  # The first batch of a process also allocates the modules that NumPy imports lazily.
-    # One more dense vector would take 2 MB, and keeping the unpacked updates 1.6 MB.
+    # One more dense vector would take 2 MB, and keeping one tile of each update 2 MB more.
     assert measure_peak_bytes(8, 16) < measure_peak_bytes(2, 8) + 500_000

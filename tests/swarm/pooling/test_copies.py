@@ -7,38 +7,40 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.codec import DENSE, Rejection, compress, encode_delta, open_delta
 from spikemesh.swarm.pooling import copies
-from tests.swarm.pooling.toy import Floats, ToyRun, count_used, get_values, make_key
+from tests.swarm.pooling.toy import EXPONENT, Floats, ToyRun, count_used, get_values, make_key
 
 
 def perturb(values: Floats) -> Floats:
-    """Change each value by about a fifth, and replace a few of them by values at other coordinates."""
+    """Change each value by about a fifth, and flip half as many signs as a copy may have flipped."""
     rng = np.random.default_rng(0)
     changed = values * (1 + 0.2 * rng.standard_normal(len(values), np.float32))
-    changed[rng.choice(len(values), 3)] = np.abs(values).max()
+    changed[rng.random(len(values)) < (1 - copies.MIN_SHARED_SIGNS) / 2] *= -1
     return changed
 
 
 @pytest.mark.parametrize("disguise", [np.copy, lambda values: 3 * values, perturb])
-@pytest.mark.parametrize("source", ["same batch", "earlier batch", "pool", "member", "other sealer"])
+@pytest.mark.parametrize("source", ["same batch", "earlier batch", "dense update of a member"])
 def test_a_copy_is_not_used_and_earns_no_reputation(source: str, disguise: Callable[[Floats], Floats]) -> None:
     run = ToyRun()
     originals = run.submit_all(range(4))
     values = get_values(originals[0])
-    if source == "member":
-        run.sealer.observe(*originals[0], is_own=False)
-    elif source == "other sealer":
-        run.close(originals, run.make_sealer())
-        run.sealer.observe(*run.pools[-1], is_own=False)
-    elif source != "same batch":
+    if source == "earlier batch":
         run.close(originals)
-    if source == "pool":
-        values = get_values(run.pools[-1])
+    elif source != "same batch":
+        dense = encode_delta(compress(values, np.arange(len(values)), DENSE, EXPONENT))
+        run.sealer.observe(originals[0].update, open_delta(dense, num_coordinates=len(values)), is_own=False)
 
     batch = [*(originals if source == "same batch" else []), run.submit(9, disguise(values)), run.submit(10)]
     assert run.close(batch).rejections[-2:] == (Rejection.COPY, None)
     assert make_key(9) not in run.sealer.guests
+
+
+def test_a_part_of_an_update_is_a_copy() -> None:
+    run = ToyRun()
+    original = run.submit(0)
+    assert run.close([original, run.submit(1, get_values(original), stride=4)]).rejections == (None, Rejection.COPY)
 
 
 def test_an_established_author_wins_against_faster_copiers() -> None:
@@ -67,7 +69,8 @@ def test_a_replay_is_known_by_its_sequence_number_after_a_restart_without_deltas
     pool = run.pools.pop()
     sealer = run.make_sealer()
     sealer.observe(pool.update, None, is_own=True)
-    assert run.close([original, run.submit(0)], sealer).rejections == (Rejection.COPY, None)
+    assert run.close([original], sealer).rejections == (Rejection.COPY,)
+    assert run.close([run.submit(0)], sealer).rejections == (None,)
 
 
 def test_a_flood_does_not_make_a_sealer_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,6 +99,5 @@ def test_a_guest_that_fails_over_loses_one_update_and_keeps_its_status() -> None
     run = ToyRun()
     run.establish([0])
     other = run.make_sealer()
-    assert run.close([run.submit(0) for _ in range(3)], other).rejections == (Rejection.COPY, None, None)
-    assert run.close([run.submit(0)], other).rejections == (None,)
+    assert [run.close([run.submit(0)], other).rejections[0] for _ in range(3)] == [Rejection.COPY, None, None]
     assert other.guests[make_key(0)].is_established

@@ -10,7 +10,7 @@ import pytest
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling import reputations
 from spikemesh.swarm.pooling.reputations import MIN_ESTABLISHED_KEYS, PROMOTIONS_PER_HOUR
-from tests.swarm.pooling.toy import ToyRun, count_used, make_key
+from tests.swarm.pooling.toy import ToyRun, count_used, count_used_beside_poison, make_key
 
 ESTABLISHED = range(MIN_ESTABLISHED_KEYS)
 
@@ -29,7 +29,7 @@ def test_half_of_the_keys_attack_from_the_start(signal: int) -> None:
     used = []
     for _ in range(12):
         attacks = [run.submit(8 + i, 10 * (signal * run.train() + 0.01 * run.draw_noise())) for i in range(8)]
-        closed = run.close(attacks + run.submit_all(range(8)), num_workers=8)
+        closed = run.close(attacks + run.submit_all(range(8)))
         used.append([rejection is None for rejection in closed.rejections])
     assert np.mean(np.array(used)[:, :8]) < 0.05
     assert np.array(used)[2:, 8:].all()
@@ -85,7 +85,7 @@ def test_only_so_many_keys_are_established_per_hour(monkeypatch: pytest.MonkeyPa
     run = ToyRun()
 
     def count_established_after(after_s: float) -> int:
-        run.close(run.submit_all(range(12)), after_s=after_s, num_workers=1000)
+        run.close(run.submit_all(range(12)), after_s=after_s)
         return sum(guest.is_established for guest in run.sealer.guests.values())
 
     assert [count_established_after(0.0) for _ in range(4)][1:] == [0, burst, burst]
@@ -107,7 +107,7 @@ def test_keys_that_turn_to_noise_lose_their_status_even_if_they_are_half_of_all(
     run = ToyRun()
     run.establish(range(2 * num_each))
     for _ in range(14):
-        run.close(run.submit_noise(range(num_each)) + run.submit_all(range(num_each, 2 * num_each)), num_workers=64)
+        run.close(run.submit_noise(range(num_each)) + run.submit_all(range(num_each, 2 * num_each)))
     assert [run.get(guest).is_established for guest in range(2 * num_each)] == [False] * num_each + [True] * num_each
 
 
@@ -118,8 +118,8 @@ def test_established_keys_stay_in_use_when_all_scores_fall() -> None:
     run.establish(guests)
     rejections: list[Rejection | None] = []
     for _ in range(24):
-        batch = [run.submit(guest, -0.0005 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
-        rejections += run.close(batch, num_workers=64).rejections
+        batch = [run.submit(guest, -0.00025 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
+        rejections += run.close(batch).rejections
     assert np.mean([run.get(guest).reputation for guest in guests]) < 1.2
     assert count_used(rejections) >= 0.98 * len(rejections)
 
@@ -137,19 +137,21 @@ def test_a_run_can_spend_its_budget_when_the_model_has_stopped_improving(num_gue
     run.establish(guests)
     rejections: list[Rejection | None] = []
     for _ in range(24):
-        batch = [run.submit(guest, -0.0001 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
+        batch = [run.submit(guest, -0.00005 * run.theta + 0.01 * run.draw_noise()) for guest in guests]
         batch += run.submit_noise(range(100, 104))
-        rejections += run.close(batch, num_workers=32).rejections[:num_guests]
+        rejections += run.close(batch, num_members=24).rejections[:num_guests]
     assert np.mean([run.get(guest).reputation for guest in guests]) < reputations.MIN_REPUTATION
     assert count_used(rejections) >= 0.9 * len(rejections)
 
 
-def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_in_its_batches() -> None:
+def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_at_its_sealer() -> None:
     run = ToyRun()
     run.establish(range(2))
+    other = run.make_sealer()
     for _ in range(14):
-        run.close(run.submit_all([1]), num_workers=2)
-        run.close(run.submit_noise([0]), num_workers=2)
+        if run.close(run.submit_all([1]), other).entries:
+            run.sealer.observe(*run.pools[-1], is_own=False)
+        run.close(run.submit_noise([0]))
     assert [run.get(guest).is_established for guest in range(2)] == [False, True]
 
 
@@ -171,25 +173,14 @@ def test_another_sealer_recovers_the_reputations_from_the_pools() -> None:
 def test_an_old_pool_does_not_restore_a_lost_status() -> None:
     run = ToyRun()
     run.establish([0])
-    run.close([run.submit(0, -run.train()) for _ in range(4)])
+    for _ in range(4):
+        run.close([run.submit(0, -run.train())])
     run.sealer.observe(*run.pools[-1], is_own=True)
     assert not run.get(0).is_established
 
 
 def test_new_keys_cannot_have_every_pool_withheld() -> None:
-    run = ToyRun()
-    run.establish(ESTABLISHED)
-    run.sealer = run.make_sealer(
-        # Only an update of a new key changes the first parameter.
-        compare_losses=lambda before, after: (np.ones(2), np.full(2, 1.0 + (before[:1] != after[:1]).item()))
-    )
-    is_other = np.arange(len(run.theta)) > 0
-    num_used = 0
-    for attacker in range(100, 121):
-        poison = run.train()
-        poison[0] = 0.1
-        batch = [*(run.submit(guest, run.train() * is_other) for guest in ESTABLISHED), run.submit(attacker, poison)]
-        num_used += count_used(run.close(batch).rejections[:-1])
+    num_used = count_used_beside_poison(ToyRun(), ESTABLISHED, num_batches=21)
     assert 0.85 * 20 * len(ESTABLISHED) <= num_used < 20 * len(ESTABLISHED)
 
 

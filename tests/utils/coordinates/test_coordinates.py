@@ -10,12 +10,15 @@ from hypothesis import strategies as st
 
 from spikemesh.utils.coordinates import (
     CHUNK_COORDINATES,
+    LrMultiplier,
     TensorSpec,
     compute_chunk_sizes,
     compute_merkle_root,
     count_chunks,
+    divide_by_lr,
     find_chunk_bounds,
     get_initial_shapes,
+    multiply_by_lr,
 )
 
 
@@ -61,3 +64,15 @@ def test_chunks_partition_the_coordinates(num_coordinates: int) -> None:
 def test_initial_shapes_include_weights_and_masks() -> None:
     shapes = get_initial_shapes([TensorSpec("a", (3, 5), 7, True), TensorSpec("b", (4,), 4, False)])
     assert shapes == {"theta0": (np.float32, (11,)), "mask.a": (np.uint8, (2,))}
+
+
+@given(st.integers(0, 20), st.integers(0, 20))
+def test_learning_rates_apply_to_any_span_and_zero_freezes(start: int, length: int) -> None:
+    multipliers = [LrMultiplier(slice(3, 8), 0.25), LrMultiplier(slice(8, 15), 0.0), LrMultiplier(slice(20, 30), 2.0)]
+    span = slice(start, start + length)
+    factors = np.repeat([1, 0.25, 0, 1, 2, 1], [3, 5, 7, 5, 10, 10])[span]
+    values = np.arange(1, 41, dtype=np.float32)[span]
+    values.flags.writeable = False
+    product = multiply_by_lr(values, span, multipliers)
+    assert product.dtype == np.float32 and np.array_equal(product, values * factors)
+    assert np.array_equal(divide_by_lr(product, span, multipliers), values * (factors != 0))

@@ -44,7 +44,8 @@ SCALES: Floats = np.exp2((np.arange(256, dtype=np.float32) - CODE_OF_ONE) / CODE
 """The scale that each byte stands for, from 2e-9 to 7.3. The byte 0 stands for a group without changes."""
 SCALES[0] = 0
 
-_SIGNS: Floats = 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32) - 1
+_BITS = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
+_SIGNS: Floats = 2 * _BITS.astype(np.float32) - 1
 """The eight signs [256, 8] in each byte."""
 
 
@@ -100,7 +101,7 @@ class SignDelta:
             codes = np.rint(CODE_OF_ONE + CODES_PER_OCTAVE * np.log2(magnitudes))
         groups = np.empty((len(codes), GROUP_BYTES), np.uint8)
         groups[:, 0] = np.clip(codes, 0, 255)
-        groups[:, 1:] = np.packbits(rows[sent] > 0, axis=1)
+        groups[:, 1:] = np.packbits(rows[sent] > 0, axis=1, bitorder="little")
         return cls(len(values), selection, groups)
 
     @property
@@ -109,6 +110,8 @@ class SignDelta:
 
     def __getitem__(self, span: slice, /) -> Floats:
         start, stop, _ = span.indices(self.num_coordinates)
+        if start >= stop:
+            return np.empty(0, np.float32)
         stride, offset = self.selection
         first = start - start % (stride * GROUP_SIZE)  # From here on, the selection repeats.
         groups = self.groups[self.selection.count_groups(first) : self.selection.count_groups(stop)]

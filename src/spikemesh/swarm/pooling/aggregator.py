@@ -85,11 +85,12 @@ class _RecentWorkers:
 
     def __init__(self) -> None:
         self._this_round = set[bytes]()
-        self._last_round: set[bytes] | None = None
+        self._last_round = set[bytes]()
+        self._has_pooled = False
 
     @property
     def keys(self) -> set[bytes]:
-        return self._this_round | (self._last_round or set())
+        return self._this_round | self._last_round
 
     def add(self, keys: Collection[bytes]) -> None:
         self._this_round.update(keys)
@@ -97,11 +98,12 @@ class _RecentWorkers:
     def count_with(self, own_keys: Collection[bytes], num_sealers: int) -> int:
         """Return the number of workers in the run, including the guests of this sealer's batch."""
         num_workers = len(self.keys.union(own_keys))
-        if self._last_round is None:  # The other sealers may be about to publish their first pools.
+        if not self._has_pooled:  # The other sealers may be about to publish their first pools too.
             return max(num_workers, num_sealers * len(own_keys))
         return num_workers
 
-    def end_round(self) -> None:
+    def end_round(self, *, has_pool: bool) -> None:
+        self._has_pooled |= has_pool
         self._last_round = self._this_round
         self._this_round = set()
 
@@ -170,7 +172,8 @@ class Aggregator:
     ) -> ClosedBatch:
         """Screen, clip and add up `batch`, and take an outer step.
 
-        If the model or the disk raises an error, nothing has changed, and the same batch can be closed again.
+        Call this once per round, even without updates, because it also forgets the workers that have left. If the
+        model or the disk raises an error, nothing has changed, and the same batch can be closed again.
 
         Args:
             batch: At most one update of each key, in the order of their arrival.
@@ -218,7 +221,7 @@ class Aggregator:
         reputations.forget_oldest()
         self._reputations = reputations
         self._norms = norms
-        self._workers.end_round()
+        self._workers.end_round(has_pool=bool(entries))
         rejections = tuple(candidate.rejection for candidate in candidates)
         return ClosedBatch(entries=entries, delta=delta, loss_change=loss_change, rejections=rejections)
 

@@ -76,7 +76,7 @@ def orthogonalize(matrix: Floats) -> Floats:
 
 
 class ScratchVector:
-    """A float32 vector [A] whose slices can be read once they have been assigned. A large one is in a temporary file."""
+    """A float32 vector [A] whose slices can be read once they are assigned. A large one is in a temporary file."""
 
     dtype = np.dtype(np.float32)
 

@@ -1,0 +1,141 @@
+"""Tests for what a guest's `OuterOptimizer` sends, and for what it keeps.
+
+Shape letters: A is the number of parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.diloco.mirror import Mirror
+from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
+from spikemesh.diloco.outer.step import MAX_GUEST_MOMENTUM, UNSENT_DECAY, Floats, compute_guest_momentum
+from spikemesh.errors import UpdateWithheld
+from spikemesh.swarm.codec import Selection, SignDelta, read_signs, read_tensor_file, write_tensors
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, vector
+from tests.diloco.outer.test_optimizer import SIZE, get_live, make_noise, make_optimizer, move
+
+QUARTER_BYTES = Selection(4).count_bytes(SIZE)
+
+
+def send(optimizer: OuterOptimizer, num_workers: int = 8, **options: Any) -> Floats:
+    """End a round, and return the values [A] that its sealer reads."""
+    result = optimizer.compute_guest_update(num_workers, **options)
+    return read_signs(result.delta, num_coordinates=optimizer.num_coordinates)[:]
+
+
+@given(st.sampled_from([1, 2, 4]), st.integers(1, 100), st.integers(0, 1000))
+def test_the_rounding_error_and_a_head_start_stay_in_the_model(stride: int, num_workers: int, seed: int) -> None:
+    optimizer = make_optimizer(lr_factors=(2.0, 0.25))
+    factors = np.repeat(np.array([2.0, 0.25], np.float32), SIZE // 2)
+    for number in range(1, 4):
+        optimizer.rebase(make_noise(seed + 10 * number))
+        move(optimizer, make_noise(seed + number))
+        local_update = get_live(optimizer) - optimizer.merged
+        sent = send(optimizer, num_workers, max_bytes=Selection(stride).count_bytes(SIZE))
+        assert np.array_equal(
+            sent, SignDelta.from_values(local_update / factors, Selection(stride, number % stride))[:]
+        )
+
+        changes = factors * sent
+        expected = UNSENT_DECAY * (local_update - changes) + compute_guest_momentum(num_workers, number) * changes
+        np.testing.assert_allclose(get_live(optimizer) - optimizer.merged, expected, atol=1e-6)
+
+
+def test_only_a_guest_among_others_takes_a_head_start() -> None:
+    assert [compute_guest_momentum(num_workers, 1000) for num_workers in (1, 1000)] == [0, MAX_GUEST_MOMENTUM]
+
+
+def test_a_frozen_tensor_stays_as_it_is_even_if_it_shares_a_group() -> None:
+    optimizer = make_optimizer(size=100, lr_factors=(1.0, 0.0))
+    move(optimizer, np.repeat([0.01, 0.0], 50))
+    send(optimizer)
+    assert get_live(optimizer)[:50].all() and not get_live(optimizer)[50:].any()
+
+
+@pytest.mark.parametrize("max_bytes", [math.inf, QUARTER_BYTES])
+def test_the_self_check_counts_only_the_current_round(max_bytes: float) -> None:
+    optimizer = make_optimizer(lr_factors=(0.5, 0.5))
+    for _ in range(20):
+        move(optimizer, 0.005)
+        send(optimizer, max_bytes=max_bytes, max_change=0.011)
+    move(optimizer, 0.01)
+    with pytest.raises(UpdateWithheld):
+        send(optimizer, max_bytes=max_bytes, max_change=0.011)
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_the_self_check_also_covers_the_groups_that_are_not_sent(value: float) -> None:
+    optimizer = make_optimizer()
+    optimizer.live[0:1] = np.array([value], np.float32)
+    with pytest.raises(UpdateWithheld):
+        send(optimizer, max_bytes=QUARTER_BYTES)
+
+
+def test_a_restarted_guest_continues_its_rotation_and_its_head_start() -> None:
+    optimizer = make_optimizer()
+    for seed in range(2):
+        move(optimizer, make_noise(seed))
+        send(optimizer, max_bytes=QUARTER_BYTES)
+    restarted = make_optimizer()
+    restarted.load_state(read_tensor_file(write_tensors(optimizer.state())))
+    assert np.array_equal(send(restarted, max_bytes=QUARTER_BYTES), send(optimizer, max_bytes=QUARTER_BYTES))
+    assert write_tensors(restarted.state()) == write_tensors(optimizer.state())
+
+
+@pytest.mark.parametrize("max_bytes", [math.inf, 0])
+def test_tiles_change_nothing(max_bytes: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    size = 2 * CHUNK_COORDINATES + 10
+    outcomes = []
+    for tile_size in (size, CHUNK_COORDINATES):
+        monkeypatch.setattr(vector, "TILE_COORDINATES", tile_size)
+        optimizer = make_optimizer(size=size, lr_factors=(1.0, 1.5))
+        move(optimizer, 0.01 * np.random.default_rng(0).standard_normal(size))
+        outcomes.append((send(optimizer, max_bytes=max_bytes), get_live(optimizer)))
+    np.testing.assert_equal(outcomes[0], outcomes[1])
+
+
+class ArrayWeights:
+    """The `MirroredWeights` of a model that is an array [A]."""
+
+    is_float32 = True
+
+    def __init__(self) -> None:
+        self.values = np.zeros(SIZE, np.float32)
+
+    def read_into(self, values: Floats) -> None:
+        values[:] = self.values
+
+    def write(self, theta: Vector) -> None:
+        self.values[:] = theta[:]
+
+    def add(self, changes: Floats) -> None:
+        self.values += changes
+
+    def stash(self) -> None:
+        raise AssertionError("a guest evaluates nothing")
+
+    unstash = stash
+
+
+def test_steps_that_are_taken_while_a_mirror_is_compressed_go_into_the_next_update() -> None:
+    model = ArrayWeights()
+    mirror = Mirror(model, np.zeros(SIZE, np.float32))
+    in_background = OuterOptimizer(mirror, OuterConfig())
+    in_place = make_optimizer()
+    for seed in (0, 2, 4):
+        model.values += make_noise(seed)
+        mirror.read_model()
+        move(in_place, make_noise(seed))
+        np.testing.assert_allclose(send(in_background), send(in_place), atol=1e-6)
+
+        model.values += make_noise(seed + 1)
+        mirror.update_model()
+        move(in_place, make_noise(seed + 1))
+        np.testing.assert_allclose(model.values, get_live(in_place), atol=1e-6)
