@@ -1,8 +1,9 @@
-"""Measure what a public run of `10b` costs a guest in traffic, and a sealer in time and memory.
+"""Measure what a public run of `10b` costs a guest in traffic, and a sealer in time, traffic and memory.
 
-Both parts run the real codec, aggregator and ledger on a shorter vector, and scale the results to the parameters of
-`10b`. That is sound because all of this code works on one tile of the vector at a time. The updates change random
-parameters, which is the worst case for their size. No GPU is used, so its time comes from the estimated speed of a T4.
+Both parts run the real codec, aggregator and ledger on some of the tensors of `10b`, and scale the results to all of
+them. That is sound because this code works on one tile or one matrix at a time. The tensors keep their shapes, on which
+the cost of orthogonalizing depends. The pools change random parameters, which is the worst case for their size. No GPU
+is used, so its time comes from the estimated speed of a T4. The part `relaying` simulates the network.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,7 +24,6 @@ import numpy as np
 from blake3 import blake3
 
 from benchmarks.common.report import Report
-from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.sealer_plan import COPY_BYTES_PER_S, estimate_device_s
@@ -31,13 +31,14 @@ from spikemesh.lm.train.memory import PROCESS_BYTES
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import (
     DENSE,
-    TOP_K,
-    PackedDelta,
     QuantizedDelta,
+    Selection,
+    SignDelta,
     compute_run_id,
+    encode_signs,
     encode_tiles,
     max_delta_bytes,
-    open_delta,
+    read_signs,
     sign_record,
 )
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, PoolEntry, Record, Update
@@ -45,8 +46,7 @@ from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
-from spikemesh.swarm.pooling.deltas import DELTAS_PER_PASS
-from spikemesh.swarm.pooling.limits import compute_interval_s
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import REST_RATIO
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, sign_draft
@@ -56,15 +56,19 @@ from spikemesh.utils.files.scratch import Blob
 
 PRESET = load_preset("10b")
 NUM_PARAMETERS = PRESET.model.layout.num_parameters
-TOPK_FRACTION = PRESET.outer.topk_fraction
 NUM_GUESTS = 200
 NUM_SEALERS = 3
-INTERVAL_S = compute_interval_s(NUM_PARAMETERS, TOPK_FRACTION, NUM_SEALERS)
+SEALER_MBIT = 100
+BATCH_UPDATES = math.ceil(NUM_GUESTS / NUM_SEALERS)
+ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
 SWARM = f"10b, {NUM_GUESTS} guests on T4s, {NUM_SEALERS} sealers"
 
-TRAFFIC_COORDINATES = 4 * TILE_COORDINATES
-SEALER_COORDINATES = 16 * TILE_COORDINATES
-"""At this size, the sums and the remainder are on disk, as those of `10b` are."""
+TENSORS = PRESET.model.layout.tensor_specs()
+BLOCK = tuple(spec for spec in TENSORS if spec.name.startswith("blocks.0."))
+"""One of the model's equal blocks. At this size, the sums and the outer state are on disk, as those of `10b` are."""
+EMBEDDING = tuple(spec for spec in TENSORS if spec.name == "embedding.weight")
+"""The largest matrix. It stands for all parameters outside the blocks, since the output layer has its shape."""
+BLOCKS_SHARE = sum(spec.num_coordinates for spec in TENSORS if spec.name.startswith("blocks.")) / NUM_PARAMETERS
 
 GPU_LIBRARY_BYTES = 2e9
 """An allowance for the main memory of CUDA's libraries, which cannot be measured without a GPU."""
@@ -94,7 +98,8 @@ class Sealer:
         cpu_s: The CPU time of each kind of work since this was last cleared.
     """
 
-    def __init__(self, store: Store, num_coordinates: int, batch_size: int) -> None:
+    def __init__(self, store: Store, tensors: Sequence[TensorSpec], batch_size: int) -> None:
+        num_coordinates = _count_coordinates(tensors)
         self._identity = Identity.generate()
         self._rng = np.random.default_rng(0)
         self._gradient = RepeatedTile((num_coordinates,))
@@ -110,7 +115,7 @@ class Sealer:
             model={},
             train={},
             outer={},
-            tensors=(TensorSpec("weight", (num_coordinates,), num_coordinates, masked=False),),
+            tensors=tuple(tensors),
             init_hash=bytes(32),
             init_bytes=4 * num_coordinates,
         )
@@ -118,13 +123,11 @@ class Sealer:
         model = PoolingModel(
             compute_gradient=self._compute_gradient,
             compare_losses=self._compare_losses,
-            compute_weight=partial(compute_update_weight, TOPK_FRACTION),
-            topk_fraction=TOPK_FRACTION,
             lr_multipliers=[LrMultiplier(slice(0, num_coordinates), 0.5)],
         )
         self._aggregator = Aggregator(
             model,
-            num_coordinates=num_coordinates,
+            tensors=tensors,
             fixed_point_exponent=FIXED_POINT_EXPONENT,
             rng=self._rng,
             scratch_folder=store.folder,
@@ -133,7 +136,7 @@ class Sealer:
         # A dense first pool establishes the guests, and makes the sum as large as it is late in a run.
         entry = partial(PoolEntry, seq=1, round=1, num_updates=1, num_tokens=1, reputation=2.0, is_established=True)
         entries = tuple(entry(key=key) for key in self._guests)
-        first = ClosedBatch(entries=entries, delta=self._make_delta(1.0), loss_change=None, rejections=())
+        first = ClosedBatch(entries=entries, delta=self._make_dense_pool(), loss_change=None, rejections=())
         (record,) = self.merge(first, 1)
         self._aggregator.observe(record.body, None, is_own=True)
         self.seal()
@@ -153,20 +156,22 @@ class Sealer:
         _read_all(after)
         return np.ones(8), np.ones(8)
 
-    def _make_delta(self, fraction: float) -> Blob:
-        """Return an encoded delta that changes random parameters, and in 60 % of them goes against the gradient."""
-        rng = self._rng
-
+    def _make_dense_pool(self) -> Blob:
         def make_tile(span: slice) -> QuantizedDelta:
-            size = span.stop - span.start
-            indices = np.sort(rng.choice(size, int(fraction * size), replace=False, shuffle=False))
-            signs = -np.sign(self._gradient.tile[indices]) * np.where(rng.random(len(indices)) < 0.6, 1, -1)
-            values = (0.01 * signs * (1 + 0.2 * rng.exponential(size=len(indices)))).astype(np.float32)
-            codebook = DENSE if fraction == 1 else TOP_K
-            return QuantizedDelta.from_values(values, indices, size, codebook, FIXED_POINT_EXPONENT)
+            values = 0.01 * self._gradient[span]
+            return QuantizedDelta.from_values(values, np.arange(len(values)), len(values), DENSE, FIXED_POINT_EXPONENT)
 
         num_coordinates = self.ledger.num_coordinates
         return encode_tiles(map(make_tile, iter_tiles(num_coordinates)), num_coordinates, self.ledger.store.folder)
+
+    def _make_signs(self) -> Blob:
+        """Return an encoded sign delta that goes against the gradient in a random 5/8 of the parameters."""
+        num_coordinates = self.ledger.num_coordinates
+        downhill = SignDelta.from_values(-0.01 * self._gradient.tile, Selection()).groups
+        groups = np.resize(downhill, (Selection().count_groups(num_coordinates), downhill.shape[1]))
+        first, second, third = self._rng.integers(256, size=(3, *groups[:, 1:].shape), dtype=np.uint8)
+        groups[:, 1:] ^= first & (second | third)
+        return encode_signs([SignDelta(num_coordinates, Selection(), groups)], num_coordinates)
 
     def _describe(self, signer: bytes, delta: Blob, **fields: object) -> Update:
         return Update(
@@ -185,23 +190,21 @@ class Sealer:
         self._seq += 1
         batch = []
         for key in self._guests[:size]:
-            delta = self._make_delta(TOPK_FRACTION)
-            update = self._describe(key, delta, num_tokens=PRESET.train.round_tokens, name="n" * 32)
-            with self._count_time("validating"):
-                self.ledger.sums.check_delta(update, delta)
+            blob = self._make_signs()
+            update = self._describe(key, blob, num_tokens=PRESET.train.round_tokens, name="n" * 32)
+            with self._count_time("receiving"):
                 path = self.ledger.store.folder / key.hex()
-                path.write_bytes(delta)
-            batch.append(Submitted(update, partial(self._open, path)))
+                path.write_bytes(blob)
+                stored = np.memmap(path, mode="r").data
+                assert blake3(stored).digest() == update.delta_hash
+                delta = read_signs(stored, num_coordinates=self.ledger.num_coordinates)
+            batch.append(Submitted(update, delta, update.num_tokens))
         return batch
-
-    def _open(self, path: Path) -> PackedDelta:
-        return open_delta(np.memmap(path, mode="r").data, num_coordinates=self.ledger.num_coordinates)
 
     def close(self, batch: list[Submitted], work: str = "closing") -> ClosedBatch:
         theta = self.ledger.materialize(self.ledger.replica.accumulator)
-        workers = [guest.to_bytes(32) for guest in range(NUM_GUESTS)]
         with self._count_time(work):
-            closed = self._aggregator.close_batch(batch, theta, active_workers=workers, now_s=0.0, max_tokens=None)
+            closed = self._aggregator.close_batch(batch, theta, num_sealers=NUM_SEALERS, now_s=0.0, max_tokens=None)
         assert not any(closed.rejections), "a rejected update would cost less"
         return closed
 
@@ -237,13 +240,8 @@ def _plan() -> RunPlan:
     return plan_run(PRESET, scenario)
 
 
-def _get_round_s(plan: RunPlan) -> float:
-    """Return the time of a round's steps alone. Any wait would make a guest send less."""
-    return PRESET.train.round_tokens / plan.inputs[0].value
-
-
-def _count_batch_updates(plan: RunPlan) -> int:
-    return math.ceil(NUM_GUESTS / NUM_SEALERS * INTERVAL_S / _get_round_s(plan))
+def _count_coordinates(tensors: Sequence[TensorSpec]) -> int:
+    return sum(spec.num_coordinates for spec in tensors)
 
 
 def _count_pools_per_seal(num_coordinates: int, pool_bytes: int) -> int:
@@ -251,17 +249,21 @@ def _count_pools_per_seal(num_coordinates: int, pool_bytes: int) -> int:
 
 
 @contextmanager
-def _open_sealer(num_coordinates: int, batch_size: int) -> Iterator[Sealer]:
+def _open_sealer(tensors: Sequence[TensorSpec], batch_size: int) -> Iterator[Sealer]:
+    """Yield a sealer that has closed one batch, so that its next one starts from a velocity and a remainder."""
     with tempfile.TemporaryDirectory() as folder, Store.open(Path(folder)) as store:
-        yield Sealer(store, num_coordinates, batch_size)
+        sealer = Sealer(store, tensors, batch_size)
+        sealer.close(sealer.receive_batch(1))
+        sealer.cpu_s.clear()
+        yield sealer
 
 
 def measure_traffic(report: Report) -> None:
-    """Report a guest's traffic per day, from the sizes of encoded updates, pools, records and manifests."""
+    """Report the traffic of a guest and a sealer, from the sizes of encoded updates, pools, records and manifests."""
     plan = _plan()
-    scale = NUM_PARAMETERS / TRAFFIC_COORDINATES
-    with _open_sealer(TRAFFIC_COORDINATES, _count_batch_updates(plan)) as sealer:
-        sealer.close(sealer.receive_batch())  # The second pool also has the remainder of the first.
+    num_coordinates = _count_coordinates(BLOCK)
+    scale = NUM_PARAMETERS / num_coordinates
+    with _open_sealer(BLOCK, BATCH_UPDATES) as sealer:
         batch = sealer.receive_batch()
         closed = sealer.close(batch)
         (record,) = sealer.merge(closed, 1)
@@ -269,25 +271,28 @@ def measure_traffic(report: Report) -> None:
         manifest_bytes = scale * len(sealer.ledger.manifest.signed.wire)
     update_bytes = scale * batch[0].update.delta_bytes
     pool_bytes = scale * len(closed.delta)
-    note = f"encoded at {TRAFFIC_COORDINATES:,} parameters, and scaled to {NUM_PARAMETERS:,}"
+    note = f"encoded at {num_coordinates:,} parameters, and scaled to {NUM_PARAMETERS:,}"
     report.record("traffic.update", update_bytes / 1e6, "MB", note=note)
     report.record("traffic.pool", pool_bytes / 1e6, "MB", note=f"of {len(batch)} updates; {note}")
-    report.record("traffic.interval", INTERVAL_S, "s", note=f"between two pools of a sealer; {SWARM}")
+    report.at_most("traffic.round", ROUND_S / 60, "min", target=20, note=f"the default; {SWARM}")
 
     # A record arrives twice, the second time in a page of the history. A guest computes the chunks of a manifest.
-    pools_per_seal = _count_pools_per_seal(TRAFFIC_COORDINATES, len(closed.delta))
+    pools_per_seal = _count_pools_per_seal(num_coordinates, len(closed.delta))
     bytes_per_pool = pool_bytes + 2 * len(record.wire) + manifest_bytes / pools_per_seal
-    pooled_gb = (1 + PROTOCOL_OVERHEAD) * bytes_per_pool * NUM_SEALERS * DAY_S / INTERVAL_S / 1e9
-    rounds_per_day = DAY_S / _get_round_s(plan)
-    own_gb = (1 + PROTOCOL_OVERHEAD) * rounds_per_day * update_bytes / 1e9
-    round_text_bytes = PRESET.train.round_tokens * plan.text_bytes / plan.num_tokens
-    text_gb = (1 + PROTOCOL_OVERHEAD) * rounds_per_day * round_text_bytes / 1e9
+    daily_gb_per_byte = (1 + PROTOCOL_OVERHEAD) * DAY_S / ROUND_S / 1e9
+    pooled_gb = daily_gb_per_byte * NUM_SEALERS * bytes_per_pool
+    own_gb = daily_gb_per_byte * update_bytes
+    text_gb = daily_gb_per_byte * plan.round_tokens * plan.text_bytes / plan.num_tokens
     conditions = f"{SWARM}; always online; with an assumed {PROTOCOL_OVERHEAD:.0%} for packets and repeats"
     note = f"pools, records and manifests, and {text_gb:.2f} GB of uncompressed text; {conditions}"
     report.at_most("traffic.download", pooled_gb + text_gb, "GB per day", target=30, note=note)
-    note = f"mean, if guests relay everything to each other, and {own_gb:.2f} GB of own updates; {conditions}"
-    report.at_most("traffic.upload", pooled_gb + own_gb, "GB per day", target=30, note=note)
+    note = f"if it uploads as much as it gets from peers, of which {own_gb:.1f} GB are its own updates; {conditions}"
+    report.at_most("traffic.upload", pooled_gb, "GB per day", target=30, note=note)
     report.record("traffic.join", plan.join_bytes / 1e9, "GB", note="once, at the end of the run; from the planner")
+
+    sealer_bytes = (1 + PROTOCOL_OVERHEAD) * (BATCH_UPDATES * update_bytes + (NUM_SEALERS - 1) * bytes_per_pool)
+    note = f"a sealer's mean download, and the upload with which it makes up for its guests' own updates; {conditions}"
+    report.at_most("traffic.sealer", 8 * sealer_bytes / ROUND_S / 1e6, "Mbit/s", target=SEALER_MBIT, note=note)
 
 
 @contextmanager
@@ -297,7 +302,7 @@ def _watch_memory() -> Iterator[list[int]]:
     is_done = threading.Event()
 
     def sample() -> None:
-        while not samples or not is_done.wait(0.1):
+        while not samples or not is_done.wait(0.02):
             (kilobytes,) = re.findall(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())
             samples.append(1024 * int(kilobytes))
 
@@ -310,18 +315,15 @@ def _watch_memory() -> Iterator[list[int]]:
         thread.join()
 
 
-def _measure_interval(num_coordinates: int, batch_size: int) -> dict[str, float]:
-    """Return the CPU time of each kind of a sealer's work in one interval, in ns per parameter."""
-    with _open_sealer(num_coordinates, batch_size) as sealer:
-        sealer.close(sealer.receive_batch(1))  # Later batches start from a remainder.
-        sealer.cpu_s.clear()
-        batch = sealer.receive_batch()
-        closed = sealer.close(batch)
+def _measure_block() -> dict[str, float]:
+    """Return the CPU time of each kind of a sealer's work in one round, in ns per parameter of a block."""
+    num_coordinates = _count_coordinates(BLOCK)
+    with _open_sealer(BLOCK, BATCH_UPDATES) as sealer:
+        closed = sealer.close(sealer.receive_batch())
         for _ in range(NUM_SEALERS):
             sealer.merge(closed, 1)
         cpu_s = dict(sealer.cpu_s)
 
-        # The fixed part of closing lets the planner predict other batches.
         sealer.close(sealer.receive_batch(1), "closing_one")
         cpu_s["closing_one"] = sealer.cpu_s["closing_one"]
 
@@ -332,35 +334,47 @@ def _measure_interval(num_coordinates: int, batch_size: int) -> dict[str, float]
     return {work: 1e9 * seconds / num_coordinates for work, seconds in cpu_s.items()}
 
 
+def _measure_embedding() -> float:
+    """Return the CPU time for closing a batch of one update, in ns per parameter of the embedding."""
+    with _open_sealer(EMBEDDING, 1) as sealer:
+        sealer.close(sealer.receive_batch())
+    return 1e9 * sealer.cpu_s["closing"] / _count_coordinates(EMBEDDING)
+
+
 def measure_sealer(report: Report) -> None:
     """Report the share of a T4 sealer's time that pooling takes, and its main memory."""
     plan = _plan()
-    batch_size = _count_batch_updates(plan)
-    report.record("sealer.batch", batch_size, "updates", note=SWARM)
+    assert plan.sealers is not None
+    report.record("sealer.batch", BATCH_UPDATES, "updates", note=SWARM)
     with _watch_memory() as samples:
-        costs_ns = _measure_interval(SEALER_COORDINATES, batch_size)
-    host_ns = sum(costs_ns.values()) - costs_ns["closing_one"]
-    note = f"at {SEALER_COORDINATES:,} parameters"
-    report.record("sealer.private_memory", max(samples) / 1e9, "GB", note=f"the peak without torch, {note}")
-    for work, cost_ns in costs_ns.items():
-        report.record(f"sealer.{work}", cost_ns, "CPU ns per parameter and interval", note=note)
+        costs_ns = _measure_block()
+        embedding_ns = _measure_embedding()
+    note = "without torch; the peak, while the embedding is orthogonalized"
+    report.record("sealer.private_memory", max(samples) / 1e9, "GB", note=note)
 
-    host_s = host_ns * 1e-9 * NUM_PARAMETERS
-    device_s = estimate_device_s(PRESET, plan.inputs[0].value, batch_size)
-    report.record("sealer.host_time", host_s, "s", note=f"per interval of {INTERVAL_S:.0f} s; scaled from the above")
+    # Only the outer step depends on the shapes. Each further update costs the same anywhere in the model.
+    extra_ns = (1 - BLOCKS_SHARE) * (embedding_ns - costs_ns["closing_one"])
+    costs_ns["closing"] += extra_ns
+    costs_ns["closing_one"] += extra_ns
+    for work, cost_ns in costs_ns.items():
+        note = "from one block and the embedding" if work.startswith("closing") else "from one block"
+        report.record(f"sealer.{work}", cost_ns, "CPU ns per parameter and round", note=note)
+
+    host_s = (sum(costs_ns.values()) - costs_ns["closing_one"]) * 1e-9 * NUM_PARAMETERS
+    device_s = estimate_device_s(PRESET, plan.inputs[0].value)
+    report.record("sealer.host_time", host_s, "s", note=f"per round of {ROUND_S:.0f} s; scaled from the above")
     note = f"estimated: a gradient and two losses on a T4, and copies at an assumed {COPY_BYTES_PER_S / 1e9:g} GB/s"
     report.record("sealer.device_time", device_s, "s", note=note)
-    share = (host_s + device_s) / INTERVAL_S
+    share = (host_s + device_s) / ROUND_S
     note = f"{SWARM}; one core and the GPU in turn; without the network's encryption and waits for the disk"
-    report.at_most("sealer.time_share", 100 * share, "%", target=50, note=note)
+    report.at_most("sealer.time_share", 100 * share, "%", target=100 * CLOSING_SHARE, note=note)
     note = "the same, plus the most that the validation curve may take, although another core can do that"
     report.record("sealer.time_share_with_curve", 100 * (share + 1 / (1 + REST_RATIO)), "%", note=note)
 
-    assert plan.sealers is not None
-    mapped_bytes = DELTAS_PER_PASS * plan.size.update_bytes + plan.sealers.pool_bytes
+    mapped_bytes = BATCH_UPDATES * plan.update_bytes + plan.sealers.pool_bytes
     memory_bytes = max(samples) + mapped_bytes + PROCESS_BYTES + GPU_LIBRARY_BYTES
     note = (
-        f"the measured peak, {mapped_bytes / 1e9:.2f} GB of open deltas, torch, "
+        f"the measured peak, {mapped_bytes / 1e9:.1f} GB for a whole batch in the file cache, torch, "
         f"and an assumed {GPU_LIBRARY_BYTES / 1e9:g} GB for CUDA"
     )
     report.at_most("sealer.memory", memory_bytes / 1e9, "GB", target=12, note=note)

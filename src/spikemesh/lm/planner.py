@@ -5,8 +5,10 @@ accumulator, its integer sum of all updates. A node's traffic and merge time per
 workers, while its training time hardly does. The three work in parallel, so the slowest sets the length of a round.
 All workers are assumed to be alike and always online.
 
-In a public run the workers are guests, and nodes download and merge the sealers' pools instead of single updates. That
-traffic has a fixed limit, whatever the number of guests. `sealer_plan` estimates the sealers' side.
+In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
+merges one pool of each sealer, whatever the number of guests. `sealer_plan` estimates the sealers' side.
+
+A plan counts tokens, which is not the same as progress. `speedups` has what is known about that.
 
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
@@ -31,10 +33,12 @@ from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.sealer_plan import SealerPlan, count_needed_sealers, plan_sealer
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
+from spikemesh.lm.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
 from spikemesh.run.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.pooling.limits import compute_max_update_tokens
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 PASS_S_PER_PARAMETER = 25e-9
@@ -111,14 +115,14 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a plan that depends on the training speed. An infinite duration never ends."""
 
     tokens_per_s: float
-    """The speed of all workers together, including their waits."""
+    """The throughput of all workers together, including their waits. The loss does not fall in proportion to it."""
     bytes_per_s: float
     """The same speed in bytes of text."""
     busy_s: dict[Resource, float]
     """The time for which one round occupies each resource. The three work in parallel."""
     bottleneck: Resource
     round_s: float
-    """The time of the bottleneck. If that is not training, workers must slow down to it, or they fall behind."""
+    """In a private run, the time of the bottleneck. Workers must slow down to it, or they fall behind."""
     max_workers: dict[Resource, int]
     """The largest swarm with which the network, and one core that merges, keep up with training. Empty if public."""
     join_s: float
@@ -144,8 +148,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for a node that does not train."""
     restore_bytes: int
     """The part of both that a full set of restore points takes."""
+    update_bytes: int
+    """The size of a worker's update."""
     traffic_bytes: int
-    """The updates or pools that a node downloads per round. On average it relays as much to its peers."""
+    """The updates or pools that a node downloads per round. It uploads about as much, including its own update."""
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
     scoring_bytes: int
@@ -154,7 +160,15 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
     budget_bytes: int
     """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
+    round_tokens: int
+    """The tokens of one worker in one round."""
+    is_capped: bool
+    """Whether a guest waits in each round, because one update may not claim more tokens."""
     num_rounds: int
+    num_needed_rounds: int
+    """With fewer rounds than these, much of the workers' training is wasted."""
+    num_useful_workers: int
+    """The largest swarm for which the budget has enough rounds."""
     num_tokens: int
     """The run's budget."""
     text_bytes: int
@@ -170,20 +184,24 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     inputs: tuple[Input, ...]
 
 
-class _Exchange(NamedTuple):
-    """What the nodes of a run exchange in one round.
+class _Round(NamedTuple):
+    """What the nodes of a run do in one round.
 
     Attributes:
+        num_tokens: The tokens of one worker.
         footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one pool.
         num_published: The number of these in the whole run.
         num_received: The number that one worker downloads.
-        submitted_bytes: What a guest uploads to its sealer.
+        fixed_s: The length of a guest's round. A member's round lasts as long as its work takes.
+        is_capped: Whether a guest could train on more tokens than an update may claim.
     """
 
+    num_tokens: int
     footprint: Footprint
-    num_published: float
-    num_received: float
-    submitted_bytes: int = 0
+    num_published: int
+    num_received: int
+    fixed_s: float | None = None
+    is_capped: bool = False
 
 
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
@@ -197,13 +215,11 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_workers = scenario.num_workers
     keep_gb = scenario.keep_gb
     token_size = _find_token_size(preset, scenario)
-    round_tokens = config.round_tokens
-    num_updates = config.num_updates
-    num_rounds = math.ceil(num_updates / num_workers)
     text_bytes = round(config.budget_tokens * token_size.value)
 
     speed = _find_speed(preset, scenario)
-    exchange = _Exchange(footprint, num_workers, num_workers - 1)
+    each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1)
+    update_bytes = footprint.update_bytes
     sealers = None
     num_needed_sealers = None
     if scenario.is_public:
@@ -213,19 +229,20 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
                 "with `spikemesh doctor --bench --preset PRESET`"
             )
         mbit = scenario.sealer_mbit or scenario.mbit
-        guest_speed = round_tokens / _estimate_training_s(footprint.num_parameters, round_tokens / speed.value, 0)
-        num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=guest_speed, mbit=mbit)
+        num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
         num_sealers = scenario.num_sealers or num_needed_sealers or 1
-        sealers = plan_sealer(preset, num_sealers, num_guests=num_workers, tokens_per_s=guest_speed, mbit=mbit)
-        num_pools = num_workers / sealers.batch_updates
-        pool = replace(footprint, topk_fraction=sealers.pool_fraction)
-        exchange = _Exchange(pool, num_pools, num_pools, submitted_bytes=footprint.update_bytes)
-    published = exchange.footprint
-    num_published = num_updates * exchange.num_published / num_workers
+        sealers = plan_sealer(preset, num_sealers, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
+        each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
+        update_bytes = footprint.guest_update_bytes
+    round_tokens = each_round.num_tokens
+    num_updates = math.ceil(config.budget_tokens / round_tokens)
+    num_rounds = math.ceil(num_updates / num_workers)
+    published = each_round.footprint
+    num_published = num_updates * each_round.num_published / num_workers
 
     # A node forwards about as many updates as it receives. Only its download also includes the dataset.
     dataset = scenario.dataset
-    traffic_bytes = round(exchange.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
+    traffic_bytes = round(each_round.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
     data_traffic_bytes = 0
     if dataset is not None:
         download_bytes = dataset.estimate_download_bytes(num_rounds * round_tokens * token_size.value)
@@ -235,22 +252,21 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     unsealed_bytes = min(_estimate_unsealed_bytes(published), round(num_published * published.update_bytes))
     backlog_bytes = published.estimate_snapshot_bytes(num_published) + unsealed_bytes
 
-    inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, footprint))
+    inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes))
     timing = None
     if speed is not None:
         inputs = (speed, *inputs)
         timing = _estimate_timing(
             scenario,
-            exchange,
+            each_round,
             steps_s=round_tokens / speed.value,
-            round_tokens=round_tokens,
             bytes_per_token=token_size.value,
             num_rounds=max(1, num_updates / num_workers),
             data_traffic_bytes=data_traffic_bytes,
             backlog_bytes=backlog_bytes,
         )
 
-    restore_bytes = footprint.estimate_restore_bytes(num_updates, scenario.restore_gb)
+    restore_bytes = published.estimate_restore_bytes(num_published, scenario.restore_gb)
     cache_bytes = 0 if dataset is None else dataset.cache_bytes
     follower = replace(published, state_bytes=None)
     return RunPlan(
@@ -259,12 +275,17 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         disk_bytes=published.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes + cache_bytes,
         follower_disk_bytes=follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes,
         restore_bytes=restore_bytes,
+        update_bytes=update_bytes,
         traffic_bytes=traffic_bytes,
         data_traffic_bytes=data_traffic_bytes,
         scoring_bytes=footprint.initial_bytes,
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
+        round_tokens=round_tokens,
+        is_capped=each_round.is_capped,
         num_rounds=num_rounds,
+        num_needed_rounds=count_needed_rounds(num_workers),
+        num_useful_workers=count_useful_workers(num_updates),
         num_tokens=config.budget_tokens,
         text_bytes=text_bytes,
         repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
@@ -273,6 +294,22 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         num_needed_sealers=num_needed_sealers,
         inputs=inputs,
     )
+
+
+def _plan_guest_round(preset: Preset, sealers: SealerPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
+    """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
+    pool = estimate_footprint(preset).as_pool(sealers.num_sealers)
+    num_pools = min(sealers.num_sealers, num_guests)  # A sealer without guests publishes nothing.
+    steps_s = sealers.round_s - _estimate_copying_s(pool.num_parameters, num_pools)
+    possible_tokens = math.ceil(steps_s * tokens_per_s)
+    max_tokens = compute_max_update_tokens(
+        pool.num_parameters,
+        round_s=sealers.round_s,
+        budget_tokens=preset.train.budget_tokens,
+        round_tokens=preset.train.round_tokens,
+    )
+    num_tokens = min(possible_tokens, max_tokens)
+    return _Round(num_tokens, pool, num_pools, num_pools, sealers.round_s, is_capped=num_tokens < possible_tokens)
 
 
 def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
@@ -315,18 +352,17 @@ def find_t4_speed(preset: Preset) -> float | None:
 
 def _estimate_timing(
     scenario: Scenario,
-    exchange: _Exchange,
+    each_round: _Round,
     *,
     steps_s: float,
-    round_tokens: int,
     bytes_per_token: float,
     num_rounds: float,
     data_traffic_bytes: int,
     backlog_bytes: int,
 ) -> Timing:
-    """Estimate the durations of a run in which a worker's steps of one round take `steps_s` for `round_tokens`."""
+    """Estimate the durations of a run in which a worker's steps of one round take `steps_s`."""
     num_workers = scenario.num_workers
-    footprint = exchange.footprint
+    footprint = each_round.footprint
     num_parameters = footprint.num_parameters
     link_bytes_per_s = scenario.mbit * 1e6 / 8
     payload_bytes_per_s = link_bytes_per_s / (1 + PROTOCOL_OVERHEAD)
@@ -335,45 +371,44 @@ def _estimate_timing(
     # One update's cost. Merges are counted in full batches, because updates queue up once merging is slow.
     download_s = footprint.update_bytes / payload_bytes_per_s
     merge_s = num_parameters * (PASS_S_PER_PARAMETER / MERGE_BATCH + MERGE_S_PER_VALUE * footprint.topk_fraction)
-    relaying_s = exchange.num_received * download_s
-    upload_s = relaying_s + exchange.submitted_bytes / payload_bytes_per_s
+    relaying_s = each_round.num_received * download_s
     busy_s: dict[Resource, float] = {
-        "training": _estimate_training_s(num_parameters, steps_s, exchange.num_received),
-        "network": max(relaying_s + data_s, upload_s),
-        "merging": exchange.num_published * MERGES_PER_UPDATE * merge_s,
+        "training": _estimate_training_s(num_parameters, steps_s, each_round.num_received),
+        "network": relaying_s + data_s,
+        "merging": each_round.num_published * MERGES_PER_UPDATE * merge_s,
     }
-    bottleneck = max(busy_s, key=busy_s.__getitem__)
-    round_s = busy_s[bottleneck]
     max_workers: dict[Resource, int] = {}
-    if scenario.is_public:
+    if each_round.fixed_s is not None:
         # Sealers publish by time, so slower training would not help a guest that cannot keep up with the pools.
-        round_s = busy_s["training"]
+        round_s = each_round.fixed_s
+        busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
     else:
+        round_s = max(busy_s.values())
         large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
         max_workers["network"] = 1 + math.floor(max(0, large_swarm_round_s - data_s) / download_s)
         max_workers["merging"] = math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s))
 
     # A node that is catching up also downloads all new updates, so only the rest of its connection serves the backlog.
-    free_share = 1 - exchange.num_published * download_s / round_s
+    free_share = 1 - each_round.num_published * download_s / round_s
     catch_up_s = backlog_bytes / (free_share * payload_bytes_per_s) if free_share > 0 else math.inf
 
     # Nodes may delete only sealed updates. Without a sealer, workers pause once the disk budget is full.
     reserved_bytes = max_delta_bytes(num_parameters) + _estimate_unsealed_bytes(footprint)
     num_fitting_updates = (footprint.get_budget_bytes(scenario.keep_gb) - reserved_bytes) / footprint.update_bytes
 
-    tokens_per_s = num_workers * round_tokens / round_s
+    tokens_per_s = num_workers * each_round.num_tokens / round_s
     return Timing(
         tokens_per_s=tokens_per_s,
         bytes_per_s=tokens_per_s * bytes_per_token,
         busy_s=busy_s,
-        bottleneck=bottleneck,
+        bottleneck=max(busy_s, key=busy_s.__getitem__),
         round_s=round_s,
         max_workers=max_workers,
         join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
-        sealers_away_s=num_fitting_updates / exchange.num_published * round_s,
+        sealers_away_s=num_fitting_updates / each_round.num_published * round_s,
         duration_s=num_rounds * round_s,
         download_bytes_per_day=round((relaying_s + data_s) / round_s * link_bytes_per_s * DAY_S),
-        upload_bytes_per_day=round(upload_s / round_s * link_bytes_per_s * DAY_S),
+        upload_bytes_per_day=round(relaying_s / round_s * link_bytes_per_s * DAY_S),
     )
 
 
@@ -385,9 +420,13 @@ def _estimate_unsealed_bytes(footprint: Footprint) -> int:
 def _estimate_training_s(num_parameters: int, steps_s: float, num_received: float) -> float:
     """Add the waits for publishing and for applying the others' updates to the time of one round's steps."""
     num_rebases = min(num_received, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
-    copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
-    return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
+    return steps_s + _estimate_copying_s(num_parameters, num_rebases) + max(0, publishing_s - MAX_LAG * steps_s)
+
+
+def _estimate_copying_s(num_parameters: int, num_rebases: float) -> float:
+    """Estimate how long a GPU waits in one round for copies to and from main memory."""
+    return num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
 
 
 def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:
@@ -399,11 +438,12 @@ def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:
     )
 
 
-def _list_other_inputs(scenario: Scenario, footprint: Footprint) -> tuple[Input, ...]:
+def _list_other_inputs(scenario: Scenario, update_bytes: int) -> tuple[Input, ...]:
     per_parameter = "ns per parameter"
+    changes = "for the sign of every change" if scenario.is_public else "for changes to random parameters"
     return (
         Input("connection", scenario.mbit, "Mbit/s", "assumed", "in both directions, always online"),
-        Input("update size", footprint.update_bytes / 1e6, "MB", "estimated", "for changes to random parameters"),
+        Input("update size", update_bytes / 1e6, "MB", "estimated", changes),
         Input("protocol overhead", 100 * PROTOCOL_OVERHEAD, "%", "assumed", "on top of all downloads"),
         Input(
             "accumulator pass", 1e9 * PASS_S_PER_PARAMETER, per_parameter, "assumed", f"for up to {MERGE_BATCH} updates"

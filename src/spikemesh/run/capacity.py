@@ -7,7 +7,7 @@ At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
-A sealer of a public run also has temporary files for pooling its guests' updates, which `check_pooling` adds.
+A sealer of a public run also has temporary files for its guests' updates and its outer state (`check_pooling`).
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
 `python -m benchmarks ten_billion`.
@@ -69,6 +69,9 @@ MAX_HOST_BYTES = 220_000_000
 MIRROR_COPIES = 2
 """A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
 
+TYPICAL_SEALERS = 3
+"""A new node does not know how many sealers a public run has. That sets the size of a pool."""
+
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
 MAX_COUNTED_FILES = 16_384
@@ -85,7 +88,7 @@ class Footprint:
 
     Attributes:
         num_parameters: The model's trainable parameters.
-        topk_fraction: The fraction of them that one update changes.
+        topk_fraction: The fraction of them that one update changes, or in a public run one pool.
         state_bytes: The size of one saved training state, or None for a node that does not train.
     """
 
@@ -127,7 +130,7 @@ class Footprint:
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
-    def estimate_pooling_bytes(self, batch_updates: int = MAX_POOL_ENTRIES, num_sealers: int = 1) -> int:
+    def estimate_pooling_bytes(self, batch_updates: int = MAX_POOL_ENTRIES, num_sealers: int = TYPICAL_SEALERS) -> int:
         """Estimate the peak size of the temporary files with which a sealer pools batches of this many updates."""
         copy_bytes = STATE_BYTES * self.num_parameters + batch_updates * self.guest_update_bytes
         return POOLING_COPIES * copy_bytes + self.as_pool(num_sealers).update_bytes
@@ -200,19 +203,26 @@ def check_new_run(
         )
 
 
-class _UpdateSettings(msgspec.Struct, frozen=True):
-    """The only setting that a node needs if it does not train. It decides how large the updates are."""
+class UpdateSettings(msgspec.Struct, frozen=True):
+    """The settings of `OuterConfig` that a node needs even if it does not train. They decide its traffic."""
 
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)] = 0.25
+    round_s: Annotated[float, Meta(ge=0)] = 0.0
+
+
+def read_update_settings(genesis: Genesis) -> UpdateSettings:
+    """Return the run's settings. Raise `InvalidData` if they are out of range."""
+    try:
+        return msgspec.convert(genesis.outer, UpdateSettings)
+    except msgspec.ValidationError as error:
+        raise InvalidData(f"the run's config is invalid: {error}") from error
 
 
 def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprint:
     """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
-    try:
-        settings = msgspec.convert(genesis.outer, _UpdateSettings)
-    except msgspec.ValidationError as error:
-        raise InvalidData(f"the run's config is invalid: {error}") from error
-    return Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
+    settings = read_update_settings(genesis)
+    footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
+    return footprint.as_pool(TYPICAL_SEALERS) if genesis.is_public else footprint
 
 
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:

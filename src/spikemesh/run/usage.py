@@ -2,7 +2,7 @@
 
 The sizes come from `capacity`. The traffic also depends on how fast the workers train and on how many there are, which
 a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
-worker. In a public run, the sealers' pools have a fixed rate.
+worker. In a public run, each sealer publishes one pool per round, however many guests there are.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.capacity import (
     FOLLOWER_PROCESS_BYTES,
     PROTOCOL_OVERHEAD,
+    TYPICAL_SEALERS,
     Footprint,
     estimate_host_bytes,
     read_footprint,
+    read_update_settings,
 )
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.pooling.limits import compute_default_round_s
-from spikemesh.utils.units import format_bytes
+from spikemesh.utils.units import format_bytes, format_duration
 
 DAY_S = 86_400
 
@@ -57,16 +59,13 @@ class TrainingUsage:
 
 def describe_usage(folder: Path, genesis: Genesis, config: NodeConfig, training: TrainingUsage | None) -> Notice:
     """Return the statement for a node with these options. `training` is None if the node does not train."""
-    own = read_footprint(genesis, None if training is None else training.state_bytes)
-    received = own
-    if genesis.is_public:  # A pool may hold a single update, so there can be as many pools as updates.
-        received = own.as_pool(num_sealers=1)
-    num_updates = math.inf
-    if genesis.budget_tokens is not None and genesis.round_tokens is not None:
+    footprint = read_footprint(genesis, None if training is None else training.state_bytes)
+    num_updates = math.inf  # The budget does not limit the number of pools, because a pool may hold few tokens.
+    if not genesis.is_public and genesis.budget_tokens is not None and genesis.round_tokens is not None:
         num_updates = math.ceil(genesis.budget_tokens / genesis.round_tokens)
 
-    disk_bytes = LOG_BYTES + received.estimate_folder_bytes(num_updates, keep_gb=config.keep_gb)
-    disk_bytes += received.estimate_restore_bytes(num_updates, config.restore_gb)
+    disk_bytes = LOG_BYTES + footprint.estimate_folder_bytes(num_updates, keep_gb=config.keep_gb)
+    disk_bytes += footprint.estimate_restore_bytes(num_updates, config.restore_gb)
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_host_bytes(genesis.num_coordinates)
     if training is not None:
         disk_bytes += training.cache_bytes
@@ -75,14 +74,14 @@ def describe_usage(folder: Path, genesis: Genesis, config: NodeConfig, training:
     if training is not None and training.gpu_bytes:
         memory += f" besides the GPU's libraries, and {format_bytes(training.gpu_bytes)} on the GPU"
 
-    first_bytes = genesis.init_bytes + received.estimate_snapshot_bytes(num_updates)
+    first_bytes = genesis.init_bytes + footprint.estimate_snapshot_bytes(num_updates)
     lines = [
         "this node will use:",
         f"  disk     up to {format_bytes(disk_bytes)} in {folder}",
         f"  memory   {memory}",
         f"  traffic  about {format_bytes(first_bytes)} for the model,",
     ]
-    traffic = _estimate_traffic(genesis, own, received, num_updates, training)
+    traffic = _estimate_traffic(genesis, footprint, num_updates, training)
     lines += [f"           {line}" for line in traffic.lines]
     lines.append("to use less, see --keep-gb and --restore-gb (disk), --micro-batch (memory) and --max-mbit (upload)")
     return Notice.info(
@@ -106,41 +105,37 @@ class _Traffic(NamedTuple):
 
 
 def _estimate_traffic(
-    genesis: Genesis, own: Footprint, received: Footprint, num_updates: float, training: TrainingUsage | None
+    genesis: Genesis, footprint: Footprint, num_updates: float, training: TrainingUsage | None
 ) -> _Traffic:
-    """Estimate the traffic after the first download. A node forwards about as many updates as it receives."""
+    """Estimate the traffic after the first download. A node sends as much as it receives, its own updates included."""
 
-    def count_bytes(count: float, footprint: Footprint) -> float:
+    def count_bytes(count: float) -> float:
         return (1 + PROTOCOL_OVERHEAD) * min(count, num_updates) * footprint.update_bytes
 
-    own_bytes = 0.0
-    data_bytes = 0.0
-    if training is not None and genesis.round_tokens is not None:
-        own_bytes = count_bytes(DAY_S * training.tokens_per_s / genesis.round_tokens, own)
-        data_bytes = (1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day
     if genesis.is_public:
-        pools_per_day = DAY_S / compute_default_round_s(own.num_parameters, num_sealers=1)
-        download_bytes = count_bytes(pools_per_day, received)
-        upload_bytes = download_bytes + own_bytes
-        condition = "if the run has many guests, and less otherwise"
-    elif training is not None:
-        download_bytes = own_bytes
-        upload_bytes = own_bytes
-        condition = f"with one other worker; each further one adds {format_bytes(own_bytes)} each way"
+        default_round_s = compute_default_round_s(genesis.num_coordinates, TYPICAL_SEALERS)
+        round_s = read_update_settings(genesis).round_s or default_round_s
+        update_bytes = count_bytes(TYPICAL_SEALERS * DAY_S / round_s)
+        conditions = [
+            f"with {TYPICAL_SEALERS} sealers and rounds of {format_duration(round_s)}, for any number of guests"
+        ]
+    elif training is not None and genesis.round_tokens is not None:
+        update_bytes = count_bytes(DAY_S * training.tokens_per_s / genesis.round_tokens)
+        conditions = [
+            f"with one other worker; each further one adds {format_bytes(update_bytes)} each way",
+            f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more",
+        ]
     else:
-        download_bytes = 0.0
-        upload_bytes = 0.0
-        condition = f"and {format_bytes(count_bytes(1, own))} each way for each update of a worker"
+        update_bytes = 0.0
+        conditions = [f"and {format_bytes(count_bytes(1))} each way for each update of a worker"]
 
-    download_bytes += GOSSIP_BYTES_PER_DAY + data_bytes
-    upload_bytes += GOSSIP_BYTES_PER_DAY
+    data_bytes = 0.0 if training is None else (1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day
+    upload_bytes = update_bytes + GOSSIP_BYTES_PER_DAY
+    download_bytes = upload_bytes + data_bytes
     download = format_bytes(download_bytes)
     upload = format_bytes(upload_bytes)
     dataset = f" ({format_bytes(data_bytes)} of it for the dataset)" if data_bytes else ""
-    lines = [f"then about {download} down{dataset} and {upload} up per day,", condition]
-    if training is not None:
-        lines.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
+    lines = [f"then about {download} down{dataset} and {upload} up per day,", *conditions]
     if math.isfinite(num_updates):
-        total = format_bytes(count_bytes(num_updates, received))
-        lines.append(f"all updates in the run's budget together have at most {total}")
+        lines.append(f"all updates in the run's budget together have at most {format_bytes(count_bytes(num_updates))}")
     return _Traffic(round(download_bytes), round(upload_bytes), lines)

@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
 
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
+from spikemesh.lm.speedups import MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
@@ -96,16 +98,17 @@ def plan(
     ] = NodeConfig().restore_gb,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Estimate a run's model size, memory, disk, traffic and duration.
+    """Estimate a run's model size, memory, disk, traffic, rounds and duration.
 
     The command allocates no weights. It names the run's bottleneck, and says where each input comes from.
-    Without a training speed, it estimates only sizes.
+    Without a training speed, it estimates only sizes. It cannot predict the loss. It quotes the speedups that were
+    measured with small models, and warns if the budget has too few rounds for the workers.
 
     \b
     Examples:
       spikemesh plan --preset 25m
-      spikemesh plan --preset 10b --workers 200 --mbit 50 --tokens 25B --data-gb 500
-      spikemesh plan --preset 10b --workers 200 --public --sealers 3
+      spikemesh plan --preset 10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
+      spikemesh plan --preset 10b --workers 50 --public --sealers 3
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
@@ -134,7 +137,8 @@ def plan(
     with usage_errors("--tokens-per-s"):
         result = plan_run(configs, scenario)
     if as_json:
-        print_json({"preset": preset, **msgspec.to_builtins(result)})
+        speedups = msgspec.to_builtins(MEASURED_SPEEDUPS)
+        print_json({"preset": preset, **msgspec.to_builtins(result), "measured_speedups": speedups})
         return
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
     print(f"{escape_name(preset)}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
@@ -143,6 +147,7 @@ def plan(
         "Each node": _iter_node_rows,
         **({"Each sealer": _iter_sealer_rows} if public else {}),
         "The run": _iter_run_rows,
+        "Measured speedups": _iter_speedup_rows,
         "Inputs": _iter_input_rows,
     }
     for title, iter_rows in sections.items():
@@ -168,6 +173,8 @@ def plan(
             f"\nNodes cannot keep up with the updates, so these times assume that training slows down by a factor of "
             f"{factor:,.1f}. To avoid that, raise train.inner_steps or lower outer.topk_fraction."
         )
+    if result.num_rounds < result.num_needed_rounds:
+        print(f"\n{_describe_waste(result)}")
 
 
 def _estimate_dataset(
@@ -223,11 +230,11 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         yield "  dataset's cache", format_bytes(dataset.cache_bytes)
     yield "  without updates", f"{format_bytes(size.folder_bytes)} (weights, their sums and the training state)"
     traffic = format_bytes(plan.traffic_bytes)
-    update = format_bytes(size.update_bytes)
+    update = format_bytes(plan.update_bytes)
     if plan.sealers is None:
         yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     else:
-        yield "traffic per round", f"{traffic} of pools down, on average as much up, and its own update of {update}"
+        yield "traffic per round", f"{traffic} of pools down, and up to as much up, including its update of {update}"
     if dataset is None:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
     else:
@@ -244,8 +251,8 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     assert sealers is not None
     needed = plan.num_needed_sealers or "no number is enough"
     yield "sealers needed", f"{needed} (these figures are for {sealers.num_sealers}, which do not train)"
-    pool = f"{format_bytes(sealers.pool_bytes)} from {format_count(round(sealers.batch_updates), 'update')}"
-    yield "pool", f"{pool}, every {format_duration(sealers.interval_s)}"
+    pool = f"{format_bytes(sealers.pool_bytes)} from {format_count(sealers.batch_updates, 'update')}"
+    yield "pool", f"{pool}, once per round"
     yield "compute", f"{sealers.time_share:.0%} of its time, with one core and a worker's device"
     down = format_bytes(round(86_400 * sealers.download_bytes_per_s))
     up = format_bytes(round(86_400 * sealers.upload_bytes_per_s))
@@ -259,23 +266,44 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 
 
 def _iter_public_advice(plan: RunPlan) -> Iterator[str]:
-    assert plan.sealers is not None and plan.timing is not None
-    if plan.timing.bottleneck != "training":
-        yield f"Guests cannot keep up with the pools, because of their {plan.timing.bottleneck}, and will fall behind."
-    if plan.timing.round_s < plan.sealers.interval_s:
+    sealers = plan.sealers
+    timing = plan.timing
+    assert sealers is not None and timing is not None
+    if timing.bottleneck != "training" and timing.busy_s[timing.bottleneck] > timing.round_s:
         yield (
-            "A round is shorter than the time between two pools, so guests train on outdated weights, which raises "
-            "the loss. To avoid that, raise train.inner_steps."
+            f"Guests cannot keep up with the pools, because of their {timing.bottleneck}, and will fall behind. To "
+            "avoid that, raise outer.round_s."
         )
-    if plan.sealers.keeps_up:
+    if plan.is_capped:
+        yield (
+            f"Guests wait in each round, because an update counts for at most {plan.round_tokens:,} tokens. To avoid "
+            "that, raise the budget (--tokens) or lower outer.round_s."
+        )
+    if sealers.is_stretched:
+        yield "The sealers' speed sets the length of a round, because they spend at most half of their time on pooling."
+    if sealers.keeps_up:
         return
-    problem = "The sealers cannot keep up with the guests, so some updates will be late or lost."
+    problem = "The sealers cannot keep up with the guests, so some updates will miss their round."
     if plan.num_needed_sealers is not None:
-        yield f"{problem} Use {format_count(plan.num_needed_sealers, 'sealer')}."
-    elif plan.sealers.loads["batch"] > 1:
-        yield f"{problem} To avoid that, raise train.inner_steps or lower outer.topk_fraction."
+        yield f"{problem} Use {format_count(plan.num_needed_sealers, 'sealer')}, or give them faster connections."
+    elif sealers.loads["batch"] > 1:
+        yield f"{problem} Use more sealers, or fewer guests."
     else:
-        yield f"{problem} Give them faster connections (--sealer-mbit), or raise train.inner_steps."
+        yield f"{problem} Give them faster connections (--sealer-mbit), or raise outer.round_s."
+
+
+def _describe_waste(plan: RunPlan) -> str:
+    """Say that the budget has too few rounds for so many workers, and what would give it enough."""
+    num_workers = plan.scenario.num_workers
+    needed_tokens = plan.num_needed_rounds * num_workers * plan.round_tokens
+    round_option = "outer.round_s" if plan.scenario.is_public else "train.inner_steps"
+    return (
+        f"Warning: the budget lasts only {format_count(plan.num_rounds, 'round')}, so much of the workers' training "
+        f"would be wasted. As a rule of thumb, {num_workers:,} workers need {plan.num_needed_rounds:,} rounds. Raise "
+        f"the budget to about {format_tokens(needed_tokens)} tokens (--tokens), or use at most "
+        f"{format_count(plan.num_useful_workers, 'worker')}. Lowering {round_option} also gives more rounds, but costs "
+        "traffic."
+    )
 
 
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
@@ -285,14 +313,15 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     if dataset is not None and plan.repeated_fraction is not None:
         epochs = f"{plan.text_bytes / dataset.train_bytes:.3g} epochs of {format_bytes(dataset.train_bytes)} of text"
         yield "text read twice", f"{format_percent(plan.repeated_fraction)} of what the workers read, in {epochs}"
+    yield "rounds", f"{plan.num_rounds:,}, in each of which a worker trains on {plan.round_tokens:,} tokens"
     timing = plan.timing
     if timing is None:
         return
     text_speed = f"{format_bytes(round(timing.bytes_per_s))}/s of text"
-    yield "speed of the swarm", f"{timing.tokens_per_s:,.0f} tokens/s ({text_speed})"
+    yield "throughput", f"{timing.tokens_per_s:,.0f} tokens/s ({text_speed}), which is not a measure of progress"
     days = timing.duration_s / 86_400
-    yield "time to finish", f"{days:,.1f} days" if days >= 1 else format_duration(timing.duration_s)
-    yield "round", format_duration(timing.round_s) if timing.round_s >= 1 else f"{timing.round_s:.2g} s"
+    yield "budget lasts", f"{days:,.1f} days" if days >= 1 else format_duration(timing.duration_s)
+    yield "round length", format_duration(timing.round_s) if timing.round_s >= 1 else f"{timing.round_s:.2g} s"
     shares = ", ".join(f"{name} {busy_s / timing.round_s:.0%}" for name, busy_s in timing.busy_s.items())
     yield "bottleneck", f"{timing.bottleneck} (busy: {shares})"
     for name, count in timing.max_workers.items():
@@ -301,6 +330,20 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     away = format_duration(timing.sealers_away_s)
     budget_gb = plan.budget_bytes / 1e9
     yield "sealers may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
+
+
+def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+    yield "speedup", "the time that one tuned worker needs for a swarm's loss, over the swarm's time"
+    for swarm, results in groupby(
+        MEASURED_SPEEDUPS, lambda result: (result.num_workers, result.worker, result.num_rounds)
+    ):
+        num_workers, worker, num_rounds = swarm
+        speedups = ", ".join(f"{result.speedup:.1f} ({result.model})" for result in results)
+        yield f"  {format_count(num_workers, worker)}", f"in {num_rounds} rounds: {speedups}"
+    yield "source", f"{MEASURED_MODELS}, so they are no prediction for this run"
+    most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
+    if plan.scenario.num_workers > most_workers:
+        yield "", f"Nobody has measured whether more than {most_workers} workers learn any faster."
 
 
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:

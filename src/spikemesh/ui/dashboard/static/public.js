@@ -79,7 +79,7 @@ function showUsage() {
     ["Memory", formatBytes(usage.memory_bytes), "or more"],
     ["Disk", formatBytes(usage.disk_bytes), "at most, besides the program"],
     ["Download", formatBytes(usage.download_bytes), `per day, and ${formatBytes(usage.first_bytes)} to start`],
-    ["Upload", formatBytes(usage.upload_bytes), "per day"],
+    ["Upload", formatBytes(usage.upload_bytes), "per day, including your own updates"],
   ]);
 }
 
