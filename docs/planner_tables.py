@@ -10,10 +10,12 @@ from msgspec.structs import replace
 from spikemesh.lm.data.estimate import estimate_plain_dataset
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.speedups import MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.utils.units import format_tokens
+from spikemesh.utils.units import format_count, format_tokens
 
 DATA_GB = 1000
+NUM_SEALERS = 3
 SCENARIO = Scenario(
     num_workers=200,
     mbit=50,
@@ -28,7 +30,8 @@ COLUMNS: Mapping[str, Callable[[RunPlan], str]] = {
     "connection busy (%)": lambda plan: f"{100 * plan.timing.busy_s['network'] / plan.timing.round_s:.0f}",
     "time to join (min)": lambda plan: _format_minutes(plan.timing.join_s),
     "sealers may be away (min)": lambda plan: _format_minutes(plan.timing.sealers_away_s),
-    "days to finish": lambda plan: f"{plan.timing.duration_s / 86_400:,.1f}",
+    "rounds": lambda plan: f"{plan.num_rounds:,}",
+    "days that the budget lasts": lambda plan: f"{plan.timing.duration_s / 86_400:,.1f}",
     "bottleneck": lambda plan: plan.timing.bottleneck,
 }
 
@@ -71,6 +74,28 @@ def render_settings() -> str:
     return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
 
 
+def render_public() -> str:
+    rows = []
+    for count in (10, 50, 200):
+        plan = _plan(num_workers=count, is_public=True, num_sealers=NUM_SEALERS)
+        timing = plan.timing
+        guest_gb = f"{timing.download_bytes_per_day / 1e9:.0f}", f"{timing.upload_bytes_per_day / 1e9:.0f}"
+        sealer_mbit = f"{8 * plan.sealers.download_bytes_per_s / 1e6:.0f}"
+        rows.append((str(count), _format_minutes(timing.round_s), f"{plan.num_rounds:,}", *guest_gb, sealer_mbit))
+    guest_headings = "guest's download per day (GB)", "its upload (GB)"
+    headings = "guests", "round (min)", "rounds", *guest_headings, "sealer's traffic each way (Mbit/s)"
+    caption = f"These runs have {NUM_SEALERS} sealers, and train on {format_tokens(plan.num_tokens)} tokens."
+    return f"{caption}\n\n{_format_table(headings, rows)}"
+
+
+def render_speedups() -> str:
+    rows = (
+        (format_count(result.num_workers, result.worker), result.model, str(result.num_rounds), f"{result.speedup:.1f}")
+        for result in MEASURED_SPEEDUPS
+    )
+    return _format_table(("swarm", "model", "rounds", "speedup"), rows)
+
+
 def render_inputs() -> str:
     rows = ((item.name, item.quantity, item.origin, item.note) for item in _plan().inputs)
     return _format_table(("input", "value", "origin", "note"), rows, align="---")
@@ -81,6 +106,8 @@ TABLES = {
     "swarm": render_swarm,
     "saturation": render_saturation,
     "settings": render_settings,
+    "public": render_public,
+    "speedups": render_speedups,
     "inputs": render_inputs,
 }
 

@@ -21,10 +21,13 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.sealer_plan import count_needed_sealers, estimate_host_s
-from spikemesh.run.capacity import PROTOCOL_OVERHEAD
+from spikemesh.lm.sealer_plan import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
+from spikemesh.lm.speedups import MEASURED_SPEEDUPS
+from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
+from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
@@ -32,6 +35,10 @@ from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this proc
 def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
     scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, **changes})
     return plan_run(load_preset(preset, overrides), scenario)
+
+
+def read_results(name: str) -> dict[str, float]:
+    return {line["name"]: line["value"] for line in json.loads((RESULTS / f"{name}.json").read_text())["results"]}
 
 
 def test_every_node_downloads_every_other_update() -> None:
@@ -50,7 +57,7 @@ def test_the_bottleneck_changes_at_the_saturation_point(resource: str, mbit: flo
     ]
 
 
-def test_more_workers_help_only_until_saturation() -> None:
+def test_more_workers_spend_the_budget_sooner_only_until_saturation() -> None:
     small, double, saturated, huge = (plan(num_workers=count) for count in (50, 100, 2000, 4000))
     assert double.timing.duration_s == pytest.approx(small.timing.duration_s / 2, rel=0.01)
     assert huge.timing.duration_s == pytest.approx(saturated.timing.duration_s, rel=0.05)
@@ -169,17 +176,59 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
 
 
-def test_a_guests_traffic_stops_growing_with_the_swarm() -> None:
-    few, many, huge = (plan(is_public=True, num_workers=count) for count in (2, 200, 2000))
-    with_many_sealers = plan(is_public=True, num_workers=2000, num_sealers=32)
-    assert few.timing.download_bytes_per_day < many.timing.download_bytes_per_day / 5
-    assert huge.timing.download_bytes_per_day <= many.timing.download_bytes_per_day
-    assert with_many_sealers.timing.download_bytes_per_day == pytest.approx(
-        many.timing.download_bytes_per_day, rel=0.01
-    )
-    own_bytes_per_day = many.size.update_bytes * (1 + PROTOCOL_OVERHEAD) * 86_400 / many.timing.round_s
-    assert many.timing.upload_bytes_per_day - many.timing.download_bytes_per_day == pytest.approx(own_bytes_per_day)
+def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
+    few = plan(is_public=True, num_workers=3, num_sealers=3)
+    huge = plan(is_public=True, num_workers=2000, num_sealers=32)
+    assert huge.timing.download_bytes_per_day == pytest.approx(few.timing.download_bytes_per_day)
+    assert huge.timing.upload_bytes_per_day == huge.timing.download_bytes_per_day
     assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf
+
+
+def test_a_guests_round_is_set_by_time() -> None:
+    options = {"is_public": True, "num_sealers": 3}
+    default = plan(tokens_per_s=2000, **options)
+    fast = plan(tokens_per_s=8000, **options)
+    assert default.timing.round_s == fast.timing.round_s == compute_default_round_s(default.size.num_parameters, 3)
+    assert fast.round_tokens == pytest.approx(4 * default.round_tokens)
+    assert plan("10b", {"train.inner_steps": 7}, tokens_per_s=2000, **options).timing == default.timing
+
+    longer = plan("10b", {"outer.round_s": 2 * default.timing.round_s}, tokens_per_s=2000, **options)
+    assert longer.num_rounds == pytest.approx(default.num_rounds / 2, abs=1)
+    assert longer.timing.download_bytes_per_day == pytest.approx(default.timing.download_bytes_per_day / 2)
+
+    stretched = plan("10b", {"outer.round_s": 10}, **options)
+    assert stretched.sealers.is_stretched and not default.sealers.is_stretched
+    assert stretched.sealers.time_share == CLOSING_SHARE and stretched.timing.round_s > 10
+
+
+def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
+    capped = plan("10b", {"train.budget_tokens": 4_000_000 * MIN_UPDATES_PER_BUDGET}, is_public=True, tokens_per_s=9000)
+    assert capped.is_capped and capped.round_tokens == 4_000_000
+    assert not plan(is_public=True).is_capped
+
+
+@pytest.mark.parametrize("num_workers", [8, 200])
+@pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3")])
+def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:  # noqa: F811
+    def print_plan(workers: object, tokens: object, *more: str) -> str:
+        return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
+
+    budget = num_workers * 250_000_000
+    warning = re.search(r"wasted.* to about (\S+) tokens.* at most (\d+) workers", print_plan(num_workers, budget))
+    needed_tokens = parse_tokens(warning[1])
+    useful_workers = int(warning[2])
+    assert "wasted" not in print_plan(num_workers, round(1.01 * needed_tokens))
+    assert "wasted" in print_plan(num_workers, round(0.98 * needed_tokens))
+    assert "wasted" not in print_plan(useful_workers, budget)
+    assert "wasted" in print_plan(useful_workers + 1, budget)
+    assert "wasted" not in print_plan(1, 10_000_000)
+
+
+def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
+    for quoted in MEASURED_SPEEDUPS:
+        part = {20: "short", 240: quoted.model}[quoted.num_rounds]
+        measured = read_results(f"speedup.{part}")[f"{quoted.worker}s{quoted.num_workers}.speedup"]
+        assert quoted.speedup == round(measured, 1), quoted
 
 
 def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
@@ -193,38 +242,32 @@ def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_
     fewer = plan(num_sealers=needed.num_needed_sealers - 1, **options)
     assert needed.sealers.keeps_up and not fewer.sealers.keeps_up
     more = plan(num_sealers=needed.num_needed_sealers + 1, **options)
-    assert more.sealers.keeps_up and needed.sealers.interval_s < more.sealers.interval_s
+    assert more.sealers.keeps_up
 
 
 def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
-    measured = {}
-    for part in ("traffic", "sealer", "relaying"):
-        committed = json.loads((RESULTS / f"public_run.{part}.json").read_text())["results"]
-        measured |= {line["name"]: line["value"] for line in committed}
+    measured = read_results("public_run.traffic") | read_results("public_run.sealer")
     result = plan(is_public=True, num_sealers=3, dataset=estimate_plain_dataset(10**12))
-    assert result.size.update_bytes / 1e6 == pytest.approx(measured["traffic.update"], rel=0.02)
+    assert result.update_bytes / 1e6 == pytest.approx(measured["traffic.update"], rel=0.02)
     assert result.sealers.pool_bytes / 1e6 == pytest.approx(measured["traffic.pool"], rel=0.02)
     assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["traffic.download"], rel=0.02)
     assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["traffic.upload"], rel=0.02)
-    simulated_upload = measured["guests200.sealer_upload"] * 1e9 / 86_400
-    assert result.sealers.upload_bytes_per_s < simulated_upload < result.sealers.max_upload_bytes_per_s
+    for bytes_per_s in (result.sealers.download_bytes_per_s, result.sealers.upload_bytes_per_s):
+        assert 8 * bytes_per_s / 1e6 == pytest.approx(measured["traffic.sealer"], rel=0.02)
     assert 100 * result.sealers.time_share == pytest.approx(measured["sealer.time_share"], rel=0.15)
-    assert 1e9 * estimate_host_s(1, 1 / 64, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
+    assert 1e9 * estimate_host_s(1, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
+    memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_pooling_memory_bytes(load_preset("10b"))
+    assert memory_bytes / 1e9 == pytest.approx(measured["sealer.private_memory"], rel=0.15)
 
 
 def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     command = "plan", "--preset", "10b", "--workers", "200"
     code, out, _ = run(*command, "--public", "--sealers", "1", "--sealer-mbit", "5")
     assert code == 0 and "Each sealer" in out and "cannot keep up" in out
+    assert "inner_steps" not in out
     result = json.loads(run(*command, "--public", "--json")[1])
     assert result["sealers"]["num_sealers"] == result["num_needed_sealers"]
     assert run(*command, "--sealers", "3")[0] == run("plan", "--public")[0] == 2
-
-
-def test_command_warns_of_rounds_that_are_shorter_than_a_pool(run: Run) -> None:  # noqa: F811
-    command = "plan", "--preset", "10b", "--workers", "200", "--public", "--sealers", "3"
-    assert "outdated weights" not in run(*command)[1]
-    assert "outdated weights" in run(*command, "--tokens-per-s", "8000")[1]
 
 
 def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811

@@ -14,15 +14,19 @@ from spikemesh.lm.planner import Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.usage import estimate_usage
+from spikemesh.run.capacity import TYPICAL_SEALERS
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.usage import GOSSIP_BYTES_PER_DAY, describe_usage
 
 LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
 
 
-@pytest.mark.parametrize(("name", "num_workers", "is_public"), [("10b", 200, True), ("1b", 2, False)])
-def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_public: bool) -> None:
-    preset = load_preset(name)
+@pytest.mark.parametrize(
+    ("name", "num_workers", "is_public", "round_s"),
+    [("10b", 200, True, 0), ("10b", 200, True, 3000), ("1b", 2, False, 0)],
+)
+def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_public: bool, round_s: float) -> None:
+    preset = load_preset(name, {"outer.round_s": round_s})
     num_parameters = preset.model.layout.num_parameters
     genesis = SimpleNamespace(
         num_coordinates=num_parameters,
@@ -44,6 +48,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         keep_gb=config.keep_gb,
         restore_gb=config.restore_gb,
         is_public=is_public,
+        num_sealers=TYPICAL_SEALERS,
     )
     plan = plan_run(preset, scenario)
     assert notice.fields["disk_bytes"] == pytest.approx(plan.disk_bytes, rel=0.05)

@@ -12,8 +12,9 @@ GUIDES = ("docs/how-to/organize.md", "docs/how-to/volunteer.md")
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"(make [a-z -]+|spikemesh (?:admin )?[a-z]+)(?: |$)")
 
-ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses"})
-"""The first answers a question that a terminal would ask. The second is needed because the network is emulated."""
+ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses", "--set"})
+"""The first answers a question that a terminal would ask. The second is needed because the network is emulated, and the
+third because all nodes share one small machine, which the default rounds do not suit."""
 
 
 class Shape(NamedTuple):

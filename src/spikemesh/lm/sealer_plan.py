@@ -17,12 +17,12 @@ from spikemesh.run.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_hos
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
 
-CLOSE_S_PER_PARAMETER = 100e-9
-CLOSE_S_PER_VALUE = 5e-9
+CLOSE_S_PER_PARAMETER = 89e-9
+CLOSE_S_PER_VALUE = 2.2e-9
 """Closing a batch takes the outer step over the model, and time to check, score and add each sign in the batch."""
-POOL_S_PER_PARAMETER = 22e-9
+POOL_S_PER_PARAMETER = 10e-9
 """The time for merging and sealing one pool. The benchmark `public_run` measures all three for `10b`."""
-MATRIX_COPIES = 6
+MATRIX_COPIES = 5
 """The outer step has this many copies of a matrix in memory. The same benchmark measures that."""
 
 COPY_BYTES_PER_S = 2e9
