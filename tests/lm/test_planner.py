@@ -21,8 +21,8 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.presets.speedups import MEASURED_SPEEDUPS
 from spikemesh.lm.sealer_plan import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
-from spikemesh.lm.speedups import MEASURED_SPEEDUPS
 from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.swarm.codec import max_delta_bytes

@@ -16,7 +16,6 @@ Training it in a run:
     evaluator: Opens the text on which updates are measured, and measures the loss for the admin's commands.
     pooling: The gradient and the losses with which a sealer screens its guests' updates.
     size, planner, sealer_plan: Estimate the cost of a model, of a whole run and of its sealers, without building any.
-    speedups: The measured speedups of swarms, which the planner quotes.
 
 Using a trained model:
     loading: Reads a model from a file or a run's folder.

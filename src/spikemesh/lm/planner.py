@@ -8,7 +8,7 @@ All workers are assumed to be alike and always online.
 In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
 merges one pool of each sealer, whatever the number of guests. `sealer_plan` estimates the sealers' side.
 
-A plan counts tokens, which is not the same as progress. `speedups` has what is known about that.
+A plan counts tokens, which is not the same as progress. `presets.speedups` has what is known about that.
 
 All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
 presets on an NVIDIA T4. Without a speed, a plan has only sizes.
@@ -31,9 +31,9 @@ import numpy as np
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.presets.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.sealer_plan import SealerPlan, count_needed_sealers, plan_sealer
 from spikemesh.lm.size import SizeEstimate, estimate_footprint, estimate_size
-from spikemesh.lm.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
 from spikemesh.run.usage import DAY_S

@@ -17,7 +17,7 @@ import msgspec
 import typer
 
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
-from spikemesh.lm.speedups import MEASURED_MODELS, MEASURED_SPEEDUPS
+from spikemesh.lm.presets.speedups import MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
