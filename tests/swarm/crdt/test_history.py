@@ -161,7 +161,6 @@ def test_tallies_that_follow_each_change_equal_those_of_the_whole_history(steps:
         for counted in (manifest, stored):
             tallies = counted.tallies
             assert tallies.workers.keys() == {record.body.worker for record in branch.records}
-            assert tallies.last_rounds == stored.tallies.last_rounds
             check_guest_tallies(counted, branch)
             assert tallies.page_delta_bytes == count_deltas_per_page(branch.records)
             for key in tallies.workers:

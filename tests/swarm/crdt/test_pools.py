@@ -1,8 +1,9 @@
-"""A pool credits its guests, is removed as a whole, and is on a branch as long as its guests' rounds."""
+"""A pool credits its guests, is removed as a whole, and is one round of a branch."""
 
 from __future__ import annotations
 
-from collections import Counter
+import random
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
 import pytest
@@ -119,7 +120,7 @@ def test_active_workers_include_the_guests_of_all_sealers_and_forget_those_who_h
     records = TWO_SEALERS
     for _ in range(3):
         records = pool(records, FOUNDER, [GUESTS[:60]])
-        records = pool(records, ADA, [[make_entry(key, 1, 6) for key in GUESTS[60:100]]])
+        records = pool(records, ADA, [GUESTS[60:100]])
     assert len(records.active_workers) == 100
     assert pool(records, FOUNDER, [[GUS, HAL]] * 16).active_workers == {GUS, HAL}
 
@@ -166,10 +167,10 @@ def test_pool_that_the_admin_had_not_seen_when_she_banned_a_guest_counts_and_is_
 
 @pytest.mark.parametrize("sealing", [(), (FOUNDER,), (ADA,), (FOUNDER, ADA)], ids=["none", "larger", "smaller", "both"])
 def test_partition_between_sealers_is_averaged_by_the_updates_of_their_guests(sealing: tuple[bytes, ...]) -> None:
-    """The smaller side has more pools, and more than could be averaged if pools were rounds."""
+    """The smaller side has more pools."""
     sides = {
         FOUNDER: pool(TWO_SEALERS, FOUNDER, [GUESTS[:18]] * 3),
-        ADA: pool(TWO_SEALERS, ADA, [[key] for key in GUESTS[20:26]] * 3),
+        ADA: pool(TWO_SEALERS, ADA, [GUESTS[20:22]] * 9),
     }
     larger, smaller = (seal_and_follow(side, key) if key in sealing else side for key, side in sides.items())
     healed = seal_and_follow(merge(larger, smaller))
@@ -194,33 +195,59 @@ def test_sealer_that_trains_is_on_one_branch_with_its_guests() -> None:
     assert (get_shares(healed, FOUNDER), get_shares(healed, BO)) == ({FULL_SHARE * 3 // 4}, {FULL_SHARE // 4})
 
 
-@pytest.mark.parametrize("is_branch", [False, True])
-def test_pool_that_follows_sealed_ones_waits_only_if_they_are_on_a_branch(*, is_branch: bool) -> None:
-    theirs = pool(TWO_SEALERS, ADA, [[HAL]] * 2 if is_branch else [[HAL], [IDA]])
+def test_pool_that_follows_a_sealed_branch_waits_and_then_joins_it() -> None:
+    theirs = pool(TWO_SEALERS, ADA, [[HAL], [IDA]])
     sealed = seal_and_follow(merge(pool(TWO_SEALERS, FOUNDER, [[GUS]] * 3), theirs))
     records = merge(sealed, pool(theirs, ADA, [[GUESTS[3]]]))
-    assert bool(records.waiting) == is_branch
-    assert get_shares(seal_and_follow(records), ADA) == {FULL_SHARE // 2 if is_branch else FULL_SHARE}
+    assert records.waiting
+    assert get_shares(seal_and_follow(records), ADA) == {FULL_SHARE // 2}
 
 
-def test_large_pools_that_cross_on_their_way_count_in_full() -> None:
-    ours = pool(TWO_SEALERS, FOUNDER, [[make_entry(GUS, 8, 8)]])
-    theirs = pool(TWO_SEALERS, ADA, [[make_entry(HAL, 8, 8)]])
-    assert {record.share for record in merge(ours, theirs)} == {FULL_SHARE}
+def find_lowered_shares(rng: random.Random, max_delay_s: int, member_round_s: int) -> set[int]:
+    """Let two sealers with rounds of 10 s and a member exchange updates with random delays, while one of them seals.
 
-
-@pytest.mark.parametrize("member_round_s", [6, 60])
-def test_polls_of_a_bucket_neither_lower_a_share_nor_make_an_update_wait(member_round_s: int) -> None:
-    """Each sealer pools one update every 2 s, from 30 guests whose rounds take a minute. A poll takes 40 s."""
+    Return the shares below the full one that any node has had at any time.
+    """
     nodes = dict.fromkeys((FOUNDER, ADA, BO), TWO_SEALERS)
-    for time_s in range(2, 162, 2):
-        for sealer, guests in ((FOUNDER, GUESTS[:30]), (ADA, GUESTS[30:60])):
-            guest = guests[time_s // 2 % len(guests)]
-            nodes[sealer] = nodes[sealer].insert([make_next_pool(nodes[sealer], sealer, [guest], interval_s=2)])
-        if time_s % member_round_s == 0:
-            nodes[BO] = nodes[BO].insert([make_update(nodes[BO], BO, member_round_s)])
-        if time_s % 14 == 0:
-            nodes[FOUNDER] = seal_and_follow(nodes[FOUNDER])
-        if time_s % 40 == 0:
-            nodes = dict.fromkeys(nodes, merge(merge(nodes[FOUNDER], nodes[ADA]), nodes[BO]))
-            assert {record.share for record in nodes[BO].iter_visible()} == {FULL_SHARE}
+    phases_s = {sealer: rng.randrange(10) for sealer in (FOUNDER, ADA)}
+    arrivals = defaultdict[tuple[int, bytes], list[Record]](list)
+    shares = set[int]()
+    for time_s in range(1, 120):
+        for key, records in nodes.items():
+            arrived = arrivals.pop((time_s, key), [])
+            records = records.insert(arrived)
+            update = None
+            if key == BO and time_s % member_round_s == 0:
+                update = make_update(records, BO, member_round_s)
+            elif time_s % 10 == phases_s.get(key):
+                update = make_next_pool(records, key, [GUS if key == ADA else HAL], interval_s=10)
+            if update is None and not arrived:
+                continue
+            if update is not None:
+                records = records.insert([update])
+                for other in sorted(nodes.keys() - {key}):
+                    delay_s = rng.choice([1, max_delay_s, rng.randint(1, max_delay_s)])
+                    arrivals[time_s + delay_s, other].append(update)
+            shares.update(record.share for record in records.iter_visible())
+            nodes[key] = seal_and_follow(records) if key == FOUNDER and rng.random() < 0.7 else records
+    return shares - {FULL_SHARE}
+
+
+@pytest.mark.parametrize("member_round_s", [25, 50])
+def test_delays_of_up_to_one_and_a_half_rounds_neither_lower_a_share_nor_make_an_update_wait(
+    member_round_s: int,
+) -> None:
+    for seed in range(20):
+        assert not find_lowered_shares(random.Random(seed), 15, member_round_s)
+
+
+def test_much_longer_delays_are_a_partition() -> None:
+    assert any(find_lowered_shares(random.Random(seed), 25, member_round_s=50) for seed in range(20))
+
+
+def test_member_whose_round_lasts_longer_than_a_long_branch_of_pools_counts_in_full() -> None:
+    records = START
+    for _ in range(3):
+        update = make_update(records, BO)  # It has received nothing during its round.
+        records = seal_and_follow(pool(records, FOUNDER, [[GUS]] * (MAX_AVERAGED_ROUNDS + 1))).insert([update])
+        assert {record.share for record in records.iter_visible()} == {FULL_SHARE}

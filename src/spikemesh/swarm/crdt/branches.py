@@ -8,8 +8,8 @@ Branches show in the updates' version vectors. A *stretch* is a series of one wo
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
 the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
 
-The *pools* of one sealer, which are sums of its guests' updates, count as the updates of one worker. A sealer may
-publish many pools during one round of its guests, so `lengths` measures stretches and branches.
+The *pools* of one sealer, which are sums of its guests' updates, count as the updates of one worker. Each is
+one round, like the update of a member.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, groupby
 from typing import NamedTuple
 
-from spikemesh.swarm.crdt.lengths import MIN_LONGER_ROUNDS, MIN_SHORTER_ROUNDS, count_down, count_rounds, count_updates
 from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update
 
 MAX_WORKERS = 256
@@ -32,6 +31,10 @@ KEY_PREFIX_BYTES = 4
 MAX_SEQ = 2**32 - 1
 VECTOR_ENTRY = struct.Struct(f">{KEY_PREFIX_BYTES}sI")
 """An entry of an encoded version vector: the start of a worker's key, and a sequence number."""
+
+MIN_SHORTER_ROUNDS = 2
+MIN_LONGER_ROUNDS = 3
+"""The lengths from which two stretches conflict. Below them, the sum of both sides is about as good as their mean."""
 
 MAX_AVERAGED_ROUNDS = 16
 """The two sides of a conflict are not averaged if one of them has more rounds than this.
@@ -80,6 +83,11 @@ def _select_recent(updates: Iterable[Update]) -> list[Update]:
 
 
 # --- Shares
+
+
+def count_updates(records: Iterable[Record]) -> int:
+    """Return the size of a branch. A pool counts as the updates in it, and as at least one."""
+    return sum(max(1, sum(record.body.counts.values())) for record in records)
 
 
 class Side(NamedTuple):
@@ -214,18 +222,14 @@ class _Stretch(NamedTuple):
         """Return how many of the updates the other worker had not received during `other`. They are the last ones."""
         return len(self.links) - bisect_right(self.links, other.received_seq, key=lambda link: link.seq)
 
-    def count_last_rounds(self, count: int, limit: int) -> int:
-        """Return the `count_rounds` of the last `count` updates."""
-        return count_rounds([link.record.body for link in self.links[-count:]], limit)
-
     def pop_side(self, worker: bytes, count: int) -> Side:
         """Remove the last `count` updates, and return them as one side of a conflict."""
-        has_many_rounds = self.count_last_rounds(count, MAX_AVERAGED_ROUNDS + 1) > MAX_AVERAGED_ROUNDS
         links = self.links[-count:]
         del self.links[-count:]
         duration_s = links[-1].record.body.time_s - links[0].record.body.time_s
         sizes = {link.record.id: link.size for link in links}
-        return Side(worker, sizes, sum(sizes.values()), has_many_rounds and duration_s > MAX_ORDINARY_DELAY_S)
+        is_long = count > MAX_AVERAGED_ROUNDS and duration_s > MAX_ORDINARY_DELAY_S
+        return Side(worker, sizes, sum(sizes.values()), is_long)
 
 
 def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
@@ -246,11 +250,7 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
         for one, other in sorted(pairs, key=_measure_pair, reverse=True):
             count = one.count_unseen_by(other)
             other_count = other.count_unseen_by(one)
-            if not _are_long_enough(count, other_count):  # This cheaper test rules out most pairs.
-                continue
-            num_rounds = one.count_last_rounds(count, MIN_LONGER_ROUNDS)
-            num_other_rounds = other.count_last_rounds(other_count, MIN_LONGER_ROUNDS)
-            if _are_long_enough(num_rounds, num_other_rounds):
+            if _are_long_enough(count, other_count):
                 side = one.pop_side(worker, count)
                 other_side = other.pop_side(other_worker, other_count)
                 conflicts.append((side, other_side))
@@ -258,10 +258,7 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
 
 
 def find_waiting(
-    tail: Iterable[Record],
-    sealed_latest: Iterable[Update],
-    lowered: Container[bytes],
-    last_rounds: Mapping[bytes, Sequence[int]],
+    tail: Iterable[Record], sealed_latest: Iterable[Update], lowered: Container[bytes]
 ) -> frozenset[bytes]:
     """Return the ids of the updates in `tail` that may conflict with sealed ones, whose shares only a sealer can lower.
 
@@ -270,7 +267,6 @@ def find_waiting(
     Args:
         sealed_latest: Each worker's last sealed update. This stands in for the history, which is not read.
         lowered: The workers whose last sealed update has less than the full share.
-        last_rounds: The result of `find_last_rounds` for the history.
     """
     chains = _group_by_worker(tail, min_length=1)
     if not chains:
@@ -281,15 +277,12 @@ def find_waiting(
     for worker, chain in chains.items():
         own = sealed.get(worker)
         own_vector = None if own is None else VersionVector(own)
-        # One more pool is rarely one more round, so it only matters if it is known to be on a branch.
+        # A pool may take over a round to arrive, so a sealed one counts only if it is known to be on a branch.
         adds_round = own is not None and (own.pool is None or worker in lowered)
         for other in sealed.keys() - {worker}:
             for stretch in _find_stretches(chain, other, min_length=1):
-                if sealed[other].seq - stretch.received_seq < MIN_SHORTER_ROUNDS:
-                    continue
-                round_starts = last_rounds.get(other) or count_down(sealed[other].seq)
-                num_other_rounds = sum(seq > stretch.received_seq for seq in round_starts)
-                num_rounds = stretch.count_last_rounds(len(stretch.links), MIN_LONGER_ROUNDS)
+                num_other_rounds = sealed[other].seq - stretch.received_seq
+                num_rounds = len(stretch.links)
                 # A branch arrives in any order, so a seal may already have taken earlier or later rounds of it.
                 continues_sealed = own_vector is not None and own_vector.get_seq(other) == stretch.received_seq
                 precedes_sealed = own is not None and own.seq > stretch.links[-1].seq

@@ -37,11 +37,7 @@ def add_up_credit(updates: Iterable[Update]) -> dict[bytes, Credit]:
 
 
 def find_active_workers(newest_first: Iterable[Update]) -> frozenset[bytes]:
-    """Return the members and guests of the newest updates, going back until each has had time for about two.
-
-    A guest's entry in a pool counts as one update, however many it holds. Otherwise one pool with fast guests would end
-    the search before it had reached the pools of the other sealers.
-    """
+    """Return the members and guests of the newest updates, going back until each has had time for about two."""
     active = set[bytes]()
     num_seen = 0
     for update in newest_first:

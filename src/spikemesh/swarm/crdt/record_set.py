@@ -150,13 +150,10 @@ class RecordSet:
         """The ids of the tail's updates that conflict with a sealed branch. Their share is 0 until the next seal."""
         if not self.tail:
             return frozenset()
-        tallies = self.manifest.tallies
-        sealed = {key: tally for key, tally in tallies.workers.items() if tally.num_updates}
+        sealed = {key: tally for key, tally in self.manifest.tallies.workers.items() if tally.num_updates}
         get_share = self.manifest.body.get_share
         lowered = {key for key, tally in sealed.items() if get_share(tally.last_position) < FULL_SHARE}
-        return find_waiting(
-            self.tail.values(), (tally.latest for tally in sealed.values()), lowered, tallies.last_rounds
-        )
+        return find_waiting(self.tail.values(), (tally.latest for tally in sealed.values()), lowered)
 
     def is_visible(self, record_id: bytes) -> bool:
         return record_id in self.unsealed or self.manifest.is_visible(record_id)

@@ -19,11 +19,11 @@ from spikemesh.swarm.crdt.branches import (
     MAX_WORKERS,
     VersionVector,
     compute_shares,
+    count_updates,
     find_conflicts,
     select_connected,
 )
 from spikemesh.swarm.crdt.history import History
-from spikemesh.swarm.crdt.lengths import count_updates
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, SignedManifest
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update

@@ -2,8 +2,8 @@
 
 Status displays, the admin's commands and the workers need these totals, and a history can be too long to read each
 time. `Manifest.with_tallies_from` therefore calls `update_tallies` with only the entries in which a new manifest
-differs from the last one. Only the workers' `Tally.latest` and `Tallies.last_rounds` affect the model, by showing which
-updates wait for a sealer. The workers' tokens decide when training ends.
+differs from the last one. Only the workers' `Tally.latest` affects the model, by showing which updates wait for a
+sealer. The workers' tokens decide when training ends.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
 their public keys. A *pool* is the sum of guests' updates. It is booked twice: as one update of the worker
@@ -19,7 +19,6 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, History
-from spikemesh.swarm.crdt.lengths import find_last_rounds
 from spikemesh.swarm.crdt.records import FULL_SHARE, Record, Update
 
 RemovalReason = Literal["retracted", "rolled back"]
@@ -51,7 +50,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         last_id: The id of that update.
         last_position: The position of that update in the history.
         num_records: The number of sealed records that name this key.
-        num_updates: The number of sealed updates. A pool may hold several updates of a guest, or none.
+        num_updates: The number of sealed updates. A pool may list a guest without holding an update of it.
         num_removed: The number of removed updates.
         num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
         num_discarded: The number of sealed updates whose share is 0.
@@ -86,25 +85,19 @@ class Tallies(msgspec.Struct, frozen=True):
         workers: The tally of each worker that has an update, by `Update.worker`. Together they count each token once.
         guests: The tally of each guest that a pool lists, by the guest's public key.
         page_delta_bytes: The total size of the distinct deltas on each page.
-        last_rounds: Where the last rounds of each sealer's pools start, from `find_last_rounds`.
     """
 
     workers: dict[bytes, Tally] = {}
     guests: dict[bytes, Tally] = {}
     page_delta_bytes: tuple[int, ...] = ()
-    last_rounds: dict[bytes, tuple[int, ...]] = {}
 
     def with_pages(self, history: History, num_unchanged: int) -> Tallies:
-        """Return tallies with `page_delta_bytes` and `last_rounds` for `history`, whose first records are unchanged."""
+        """Return tallies with `page_delta_bytes` for `history`, whose first records are unchanged."""
         sizes = list(self.page_delta_bytes[: num_unchanged // PAGE_RECORDS])
         while len(sizes) * PAGE_RECORDS < len(history):
             page = history.get_page(len(sizes))
             sizes.append(count_delta_bytes(page))
-        last_rounds = {}
-        if any(tally.latest.pool is not None for tally in self.workers.values()):
-            newest = history.iter_range(max(0, len(history) - PAGE_RECORDS), len(history))
-            last_rounds = find_last_rounds(record.body for record in newest)
-        return Tallies(self.workers, self.guests, tuple(sizes), last_rounds)
+        return Tallies(self.workers, self.guests, tuple(sizes))
 
 
 def count_delta_bytes(records: Iterable[Record]) -> int:
