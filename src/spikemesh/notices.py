@@ -193,6 +193,7 @@ class Code(StrEnum):
     PAUSED_NOT_MEMBER = auto()
     PAUSED_BUDGET_FULL = auto()
     PAUSED_FOR_DATA = auto()
+    PAUSED_FOR_SEALER = auto()
 
     # Conditions: what else the node is doing
     NEVER_STARTED = auto()

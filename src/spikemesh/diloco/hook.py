@@ -5,6 +5,9 @@ which publishes a round, waits until training may continue, or *rebases*: it add
 the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the `Worker` is the
 node's side, whose `rounds` counts rounds and publishes them.
 
+A member's round has a number of steps. A guest's ends when its sealer wants the update, and a guest that has reached
+the limit on an update's tokens waits for that.
+
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. On a
 GPU, and with `attach`, they run in the background on a copy of the weights. Decisions 050 and 062 have the reasons.
 """
@@ -57,11 +60,12 @@ class _RebaseTimer:
         self._is_running = False
         self._num_steps = 0  # How many steps the loop has taken during the last rebase.
 
-    @property
-    def may_start(self) -> bool:
+    def may_start(self, *, is_guest: bool) -> bool:
         learner = self._learner
         if learner.step == self._start_step:  # With more than one rebase per step, a busy swarm could starve the loop.
             return False
+        if is_guest:  # Its sealer's schedule leaves room for a late rebase.
+            return True
         # A round cannot end during a rebase, so the loop would wait for a late one. Publishing rebases anyway.
         num_reserved = min(2 * self._num_steps, learner.round_length.max_lag_steps)
         return learner.round_length.num_steps - learner.round_steps >= num_reserved
@@ -114,6 +118,7 @@ class StepHook:
         self._start_job = start_job
         self._on_pause = on_pause
         self._before_step = before_step
+        self._on_round_end: Callable[[], None] = lambda: None
         self._rebase_timer = _RebaseTimer(learner)
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._has_started = False
@@ -146,14 +151,32 @@ class StepHook:
     def is_too_far_ahead(self) -> bool:
         """Whether the round is complete, or is well under way while the previous one is still being published."""
         learner = self._learner
+        if self._rounds.is_guest:
+            is_late = self._rounds.guest.is_publishing_late if self.is_publishing else self._is_round_over
+            return is_late or self._is_guest_at_limit()
         if self.is_publishing:
             return learner.round_steps >= learner.round_length.max_lag_steps
         return learner.is_round_over
 
+    @property
+    def _is_round_over(self) -> bool:
+        if self._rounds.is_guest:
+            return self._learner.round_steps > 0 and self._rounds.guest.is_due
+        return self._learner.is_round_over
+
+    def _is_guest_at_limit(self) -> bool:
+        learner = self._learner
+        return self._rounds.is_guest and self._rounds.guest.is_at_limit(learner.round_steps, learner.round_tokens)
+
     # --- In the loop's thread
 
-    def start(self) -> None:
-        """Resume from the merged weights and the saved state. Call this before the first step."""
+    def start(self, on_round_end: Callable[[], None] = lambda: None) -> None:
+        """Resume from the merged weights and the saved state. Call this before the first step.
+
+        Args:
+            on_round_end: Called in the loop's thread whenever a round ends, before its update is published.
+        """
+        self._on_round_end = on_round_end
         if not self._rounds.is_started:
             theta = self._rounds.start()
             self._learner.outer.rebase(theta)
@@ -184,6 +207,7 @@ class StepHook:
             self.sync()
         if not self.is_done:
             self._before_step()
+            self._rounds.guest.start_step()
         return not self.is_done
 
     def after_step(self, report: StepReport) -> None:
@@ -193,6 +217,7 @@ class StepHook:
 
     def count_step(self, report: StepReport) -> None:
         self._learner.count_step(report.num_tokens)
+        self._rounds.guest.end_step()
         self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
 
@@ -204,21 +229,29 @@ class StepHook:
                 if not self.job.done():
                     return
                 self._finish_job(self.job.result())
-            elif self._learner.is_round_over and rounds.may_publish:
+            elif self._is_round_over and rounds.may_publish:
                 self._end_round()
             elif rounds.is_interrupted or rounds.is_finished:
                 self.job = self._start_job(self._start_round())
-            elif rounds.is_rebase_due and self._rebase_timer.may_start:
+            elif rounds.is_rebase_due and self._rebase_timer.may_start(is_guest=rounds.is_guest):
                 self._rebase_timer.start()
                 self.job = self._start_job(self._rebase())
+            elif self._is_guest_at_limit():
+                self.job = self._start_job(self._wait_for_guest_round())
             else:
                 return
 
     def _end_round(self) -> None:
+        guest = self._rounds.guest
+        guest.start_publishing()
+        self._on_round_end()
         self._worker.end_round()
         participation = self._rounds.measure_participation()
         self._estimate.num_workers = participation.num_workers
-        ended = self._learner.end_round(participation, is_guest=self._rounds.is_guest)
+        is_guest = self._rounds.is_guest
+        ended = self._learner.end_round(participation, max_guest_bytes=guest.max_bytes if is_guest else None)
+        if is_guest:
+            self._estimate.worker_tokens = ended.num_tokens
         self.is_publishing = True
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
@@ -255,6 +288,10 @@ class StepHook:
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
         return Outcome.CONTINUE
 
+    async def _wait_for_guest_round(self) -> Outcome:
+        await self._worker.call(self._rounds.wait_for_guest_round(self._is_guest_at_limit))
+        return Outcome.CONTINUE
+
     async def _rebase(self) -> Outcome:
         self._take_merged_weights()
         return Outcome.CONTINUE
@@ -271,7 +308,7 @@ class StepHook:
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            await self._worker.call(rounds.publish(result))
+            await self._worker.call(rounds.publish(result, is_guest=ended.max_guest_bytes is not None))
             del result
         await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 

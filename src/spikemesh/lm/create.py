@@ -198,7 +198,9 @@ def _create_from_scratch(
 ) -> TokenizerFit:
     preset = request.preset or DEFAULT_PRESET
     column = request.column or DEFAULT_COLUMN
-    config = load_preset(preset, request.overrides).model
+    configs = load_preset(preset, request.overrides)
+    config = configs.model
+    _check_round_length(configs, public=request.public)
     _check_tokenizer_library(config)
     check_initial_weights_fit(folder.path, config.layout.num_parameters)
     options = {**make_eval_options(request.eval_data, column), **network}
@@ -255,6 +257,7 @@ def create_run(
     folder.require_new()
     configs = load_preset(preset, overrides)
     config = configs.model
+    _check_round_length(configs, public=public)
     _check_tokenizer_library(config)
     _check_capacity(folder, configs, node_options)
     seq_len = min(configs.train.seq_len, get_max_calibration_length(config))
@@ -328,6 +331,7 @@ def create_run_from_model(
     folder.require_new()
     weights = model.weights
     configs = Preset(weights.config, model.train_config, model.outer_config)
+    _check_round_length(configs, public=public)
     _check_capacity(folder, configs, node_options)
 
     def store_weights(store: Store) -> bytes:
@@ -338,6 +342,14 @@ def create_run_from_model(
     dataset = dataset or NewDataset()
     description = _describe_run(configs, dataset)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
+
+
+def _check_round_length(preset: Preset, *, public: bool) -> None:
+    if preset.outer.round_s and not public:
+        raise ValueError(
+            "outer.round_s sets the rounds of guests, and a private run has none. Make the run public, or set "
+            "train.inner_steps instead and outer.round_s to 0"
+        )
 
 
 def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str, object]) -> None:
@@ -361,6 +373,7 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
         "dataset": dataset.description,
         "budget_tokens": preset.train.budget_tokens,
         "round_tokens": preset.train.round_tokens,
+        "round_s": preset.outer.round_s or None,
     }
 
 

@@ -11,7 +11,7 @@ these parts:
 - `Service` answers requests from peers.
 - On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `Pooler` adds up the updates
   of *guests*, who have no invite.
-- On a guest, `Submitter` delivers its updates to a sealer.
+- On a guest, `Submitter` learns from a sealer when its updates are due, and delivers them.
 - With the admin key, `Admin` signs decisions.
 
 Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
@@ -323,8 +323,6 @@ class Node:
         With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
-        await self.submitter.flush(self._fetch_timeout_s)
-        await self.submitter.wait_for_pool(self._fetch_timeout_s)
         if self.pooler is not None:
             await self.pooler.close_batch()
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.

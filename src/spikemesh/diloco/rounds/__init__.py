@@ -2,6 +2,7 @@
 
 Start with `worker.Worker`, which serves one training loop with the other modules:
     manager: Counts the rounds, and signs and publishes their updates.
+    guest: Decides when a guest's round ends.
     participation: Estimates how many workers train, and how far they are ahead.
     progress: Estimates how much of the budget the swarm has trained, for the learning rate.
     saved_state: The files that hold the training state.

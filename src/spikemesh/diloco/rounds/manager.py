@@ -1,9 +1,9 @@
 """Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
 
 After a round, a member publishes a *record*, which is its signed update. A guest, which has no invite, instead submits
-the record to a sealer, which its node does in the background. The `StepHook` of the training loop calls
-`start` once, `take_weights` whenever it wants the merged weights, and `measure_participation`, `save_next_state` and
-`publish` at the end of each round.
+the record to a sealer, which its node does in the background. `GuestTimer` says when. The `StepHook` of the
+training loop calls `start` once, `take_weights` whenever it wants the merged weights, and `measure_participation`,
+`save_next_state` and `publish` at the end of each round.
 
 The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
@@ -23,14 +23,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import ref
 
 from blake3 import blake3
 
 from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.rounds.guest import GuestTimer
 from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
@@ -49,6 +52,9 @@ from spikemesh.utils.files.os_errors import os_errors
 
 PAUSE_POLL_S = 1.0
 """Time between two checks of whether paused training may resume."""
+
+MIN_POLLS_PER_ROUND = 32
+"""A guest that waits for the end of a short round checks more often."""
 
 COPY_CHECK_UPDATES = 1024
 """After each round, a node looks among this many newest updates for one by a copy of itself."""
@@ -112,8 +118,11 @@ class RoundManager:
         self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
         self._round_starts: tuple[Activity, Activity] = ({}, {})
         """Each worker's number of updates at the start of the previous round and of the current round."""
-        self.is_guest = False
-        """Whether the node was a guest when the last round ended."""
+        self.guest = GuestTimer(node)
+
+    @property
+    def is_guest(self) -> bool:
+        return self._node.role == "guest"
 
     @property
     def rollback_id(self) -> int:
@@ -243,9 +252,16 @@ class RoundManager:
 
     async def wait_until_ready(self) -> None:
         """Wait while training is paused."""
+        await self._wait_unless_stopping(self._wait_until_ready)
+
+    async def wait_for_guest_round(self, is_at_limit: Callable[[], bool]) -> None:
+        """Wait while a guest may take no further step, until its update is due or training is interrupted."""
+        await self._wait_unless_stopping(partial(self._wait_for_guest_round, is_at_limit))
+
+    async def _wait_unless_stopping(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if self.is_stopping:
             return
-        self._waiting = asyncio.ensure_future(self._wait_until_ready())
+        self._waiting = asyncio.ensure_future(wait())
         await asyncio.wait({self._waiting})
         if not self._waiting.cancelled():
             self._waiting.result()
@@ -253,12 +269,19 @@ class RoundManager:
     async def _wait_until_ready(self) -> None:
         while not self.is_finished and (reason := self.get_pause_reason()):
             self.pause_reason = reason
+            self._node.submitter.set_training(False)
             await self._node.clock.sleep(PAUSE_POLL_S)
+        self.pause_reason = None
+        self._node.submitter.set_training(not self.is_finished)
+
+    async def _wait_for_guest_round(self, is_at_limit: Callable[[], bool]) -> None:
+        while is_at_limit() and not (self.guest.is_due or self.is_interrupted or self.is_finished):
+            self.pause_reason = self.guest.get_pause_reason()
+            await self._node.clock.sleep(min(PAUSE_POLL_S, self.guest.round_s / MIN_POLLS_PER_ROUND))
         self.pause_reason = None
 
     def measure_participation(self) -> Participation:
         """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
-        self.is_guest = self._node.role == "guest"
         activity = count_activity(self._ledger.records)
         participation = self._estimate_participation(activity)
         self._round_starts = (self._round_starts[1], activity)
@@ -271,21 +294,19 @@ class RoundManager:
     def _estimate_participation(self, activity: Activity) -> Participation:
         node = self._node
         num_members = sum(peer.is_training for peer in node.find_members())
-        num_guests = 0
-        # Anybody can claim to train, so that lowers only the weight of a guest, and only in its first round.
-        if node.role == "guest" and self._round_starts[0] is self._round_starts[1]:
-            num_guests = sum(peer.is_training for peer in node.peers.reachable()) - num_members
         guests = classify_guests(self._ledger.records)
-        return estimate_participation(
-            self._round_starts, activity, node.id, num_members, guests=guests, num_training_guests=num_guests
-        )
+        return estimate_participation(self._round_starts, activity, node.id, num_members, guests=guests)
 
-    async def publish(self, result: RoundResult) -> None:
-        """Sign the round's update, and publish or submit it. Call `save_next_state` first."""
+    async def publish(self, result: RoundResult, *, is_guest: bool = False) -> None:
+        """Sign the round's update, and publish it, or submit it as a guest's. Call `save_next_state` first."""
         node = self._node
+        if not is_guest and self.round_tokens is not None:
+            # A guest that has just become a member may have trained more than nodes accept from a member.
+            result = replace(result, num_tokens=min(result.num_tokens, self.round_tokens))
         record = sign_record(self._make_update(result), node.context.identity.private_key)
-        if self.is_guest:
+        if is_guest:
             await node.submitter.add(record, result.delta)
+            self.guest.end_publishing()
         elif await node.publish(record, result.delta):
             self._published[record.id] = record.body.seq
             if len(self._published) > COPY_CHECK_UPDATES:

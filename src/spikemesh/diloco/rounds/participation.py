@@ -72,7 +72,6 @@ def estimate_participation(
     num_training_peers: int,
     *,
     guests: Guests = NO_GUESTS,
-    num_training_guests: int = 0,
 ) -> Participation:
     """Estimate the participation in the round that is ending.
 
@@ -85,8 +84,6 @@ def estimate_participation(
         num_training_peers: The number of reachable members that train. It is used in this node's first round, and if no
             other member is active, because those peers may be about to publish their first updates.
         guests: Which keys are guests. Any other key is treated as a member.
-        num_training_guests: The number of reachable guests who claim to train. It is used only in the first round. A
-            member must pass 0, because anybody can make that claim.
     """
     previous_start = starts[0]
     current_start = starts[1]
@@ -107,6 +104,4 @@ def estimate_participation(
     num_guests = len(trusted) - num_members + num_new
     if is_first_round or not num_members:
         num_members = max(num_members, num_training_peers)
-    if is_first_round:
-        num_guests = max(num_guests, num_training_guests)
     return Participation(num_workers=1 + num_members + num_guests, staleness=max(0.0, whole_rounds - 1.0))

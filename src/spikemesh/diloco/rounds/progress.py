@@ -16,16 +16,19 @@ class ProgressEstimate:
     """Assumes that all workers train as fast as this one, as far as the published updates allow that.
 
     Args:
-        round_tokens: The number of tokens in one round of one worker.
+        round_tokens: The number of tokens in one round of one member.
 
     Attributes:
         num_workers: The number of workers that train, including this one. The caller keeps it up to date.
+        worker_tokens: The number of tokens that each of them is assumed to train in a round. A guest, whose rounds are
+            set by time, keeps it up to date.
     """
 
     def __init__(self, round_tokens: int) -> None:
         self._round_tokens = round_tokens
         self._num_tokens = 0
         self.num_workers = 1
+        self.worker_tokens = round_tokens
 
     def count_step(self, num_tokens: int) -> None:
         """Count a step of this worker, and assume that each other worker has taken one too."""
@@ -39,7 +42,7 @@ class ProgressEstimate:
             budget_tokens: The run's current budget.
         """
         # Each other worker has between none and a whole round of unpublished tokens.
-        most_tokens = known_tokens + (self.num_workers - 1) * self._round_tokens
+        most_tokens = known_tokens + (self.num_workers - 1) * self.worker_tokens
         self._num_tokens = min(max(self._num_tokens, known_tokens), most_tokens)
 
         # Only whole rounds are published, so the run ends with the round that reaches the budget.

@@ -65,7 +65,7 @@ class _RoundStart(NamedTuple):
     round: int = 0
     num_tokens: int = 0
     num_bytes: int = 0
-    num_merged_tokens: int = 0
+    num_other_tokens: int = 0
     time_s: float = 0.0
 
 
@@ -118,6 +118,7 @@ class Worker:
         self._state = "starting"
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
+        self._next_measurement_tokens = 0
         self._throughput = ThroughputMeter()
         self.detector = RegressionDetector(node, folder, loss_unit)
         self._check_loss = check_loss
@@ -258,16 +259,25 @@ class Worker:
         self._state = "training"
         rollback_id = self.rounds.rollback_id
         last_start = self._round_start
-        if rollback_id != last_start.rollback_id or self.rounds.num_completed != last_start.round:
+        is_new_round = self.rounds.num_completed != last_start.round
+        # A slow guest's round may be a single step, so it measures no more often than a member would.
+        is_too_soon = self.rounds.is_guest and self._totals.num_tokens < self._next_measurement_tokens
+        if rollback_id != last_start.rollback_id or (is_new_round and not is_too_soon):
+            self._next_measurement_tokens = self._totals.num_tokens + (self.rounds.round_tokens or 0)
             self.detector.start_round(evaluate, theta, self.rounds.records)
         self._round_start = _RoundStart(
             rollback_id=rollback_id,
             round=self.rounds.num_completed,
             num_tokens=self._totals.num_tokens,
             num_bytes=self._totals.num_bytes,
-            num_merged_tokens=self.rounds.newest_records.num_tokens,
+            num_other_tokens=self._count_other_tokens(),
             time_s=self._node.clock.monotonic_s(),
         )
+
+    def _count_other_tokens(self) -> int:
+        """Return the run's tokens without this worker's. A guest's arrive in a pool, during its next round."""
+        records = self.rounds.newest_records
+        return records.num_tokens - records.count_credit(self._node.id).num_tokens
 
     def record_step(self, report: StepReport) -> None:
         self._totals.add(report)
@@ -279,6 +289,6 @@ class Worker:
         self._throughput.record_round(
             num_tokens=totals.num_tokens - start.num_tokens,
             num_bytes=totals.num_bytes - start.num_bytes,
-            num_other_tokens=max(0, self.rounds.newest_records.num_tokens - start.num_merged_tokens),
+            num_other_tokens=max(0, self._count_other_tokens() - start.num_other_tokens),
             duration_s=self._node.clock.monotonic_s() - start.time_s,
         )

@@ -1,8 +1,8 @@
 """Hyperparameters of the inner training loop: the `[train]` section of a preset.
 
-A worker trains in rounds. Each round is `inner_steps` optimizer steps, after which the worker publishes one weight
-update (see `spikemesh.diloco.outer`). This config is part of the run's immutable description, so all workers use the
-same values.
+A worker trains in rounds, and publishes one weight update after each (see `spikemesh.diloco.outer`). A member's round
+is `inner_steps` optimizer steps, and a guest's is set by time. This config is part of the run's immutable description,
+so all workers use the same values.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         1_000_000
     )
     """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
-    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="Optimizer steps per round.")] = 20
+    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="Steps in a member's round.")] = 20
     """A round should last much longer than an update takes to reach the other workers."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128
@@ -83,7 +83,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
 
     @property
     def round_tokens(self) -> int:
-        """The number of tokens in one round of one worker."""
+        """The number of tokens in one round of one member."""
         return self.inner_steps * self.batch_size * self.seq_len
 
     @property

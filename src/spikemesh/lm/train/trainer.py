@@ -155,7 +155,7 @@ class Trainer(LocalModel):
             save_position: Receives the position in the text at the end of each round, and when training ends.
         """
         save_position = save_position or (lambda _: None)
-        hook.start()
+        hook.start(on_round_end=lambda: save_position(self.batches.position))
         while hook.wait_for_next_step():
             # An outage may last for hours. Meanwhile, the loop must still answer the hook's job, and be able to stop.
             if not self.batches.wait_until_ready(DATA_POLL_S):
@@ -163,11 +163,7 @@ class Trainer(LocalModel):
                 hook.sync()
                 continue
             self.data_wait_s = 0.0
-            report = self.train_step(hook.progress)
-            hook.count_step(report)
-            if self.learner.is_round_over:
-                save_position(self.batches.position)
-            hook.sync()
+            hook.after_step(self.train_step(hook.progress))
         self.data_wait_s = 0.0
         save_position(self.batches.position)
 

@@ -123,9 +123,6 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
     credit = records.count_credit(node.id)
     entry = records.guests.get(node.id)
     totals = node.submitter.totals
-    unreachable_s = 0.0
-    if totals.unreachable_since_s is not None and node.ledger.outbox.unsent:
-        unreachable_s = node.clock.monotonic_s() - totals.unreachable_since_s
     return GuestStatistics(
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
@@ -134,7 +131,8 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
         num_unused=totals.num_unused,
         num_unused_in_a_row=totals.num_unused_in_a_row,
         last_reason=str(totals.last_reason or ""),
-        unreachable_s=unreachable_s,
+        obstacle=node.submitter.obstacle or "",
+        hindered_s=node.submitter.hindered_s,
     )
 
 

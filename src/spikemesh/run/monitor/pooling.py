@@ -18,7 +18,7 @@ from spikemesh.utils.units import format_count, format_duration
 MIN_UNUSED_IN_A_ROW = 3
 """A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
 
-QUIET_UNREACHABLE_S = 30.0
+QUIET_OBSTACLE_S = 30.0
 """A guest is told that no sealer takes its updates only after this long, because a sealer may just be restarting."""
 
 
@@ -35,8 +35,10 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_unused_in_a_row: int = 0
     last_reason: str = ""
     """Why the last unused update was not used. It is a key of `REASONS`."""
-    unreachable_s: float = 0.0
-    """For how long an update has been waiting although no sealer answers."""
+    obstacle: str = ""
+    """Why this guest cannot hand over updates now. It is empty, or a key of `OBSTACLES`."""
+    hindered_s: float = 0.0
+    """For how long there has been an obstacle."""
 
 
 class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +73,7 @@ class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Reason(NamedTuple):
-    """Why an update was not used, as a clause that follows "because", and what the guest can do about it."""
+    """Why an update was not used or taken, as a clause that follows "because", and what the guest can do."""
 
     cause: str
     hint: str
@@ -86,12 +88,12 @@ REASONS = {
     "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
     "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
     "empty": Reason(
-        "it changes almost nothing",
-        "Check that the training loss falls. With your own training loop, check that the learning rate is not zero.",
+        "it changes almost nothing, compared with the other guests' updates",
+        "This machine may be too slow for this run. Check its speed with `spikemesh doctor`.",
     ),
     "oversized": Reason(
         "it is many times as large as the other guests' updates",
-        "Use the run's own learning rate and length of a round, and check this machine with `spikemesh doctor`.",
+        "That can happen once after an outage. If it goes on, check this machine with `spikemesh doctor`.",
     ),
     "copy": Reason(
         "it repeats an update that the run already has",
@@ -111,27 +113,45 @@ REASONS = {
         "Another guest's update may be the cause. If this goes on, check that you train on the run's own dataset, and "
         "tell the run's admin.",
     ),
-    "not delivered": Reason(
-        "no sealer had taken it when the next round ended",
-        "That is normal for a fast node during its first few pools, which take only one update from each new guest. "
-        "Otherwise the sealers may be busy or offline, or your upload may be too slow. If you have limited it, raise "
-        "the limit (--max-mbit). With your own training loop, use longer rounds.",
+}
+"""The words for each `Rejection`."""
+
+OBSTACLES = {
+    "unreachable": Reason(
+        "no sealer answers",
+        "Check your network, and ask the run's admin whether a sealer is running. A bucket does not carry a guest's "
+        "updates.",
+    ),
+    "full": Reason("no sealer has a place for another guest", "Keep the node running. It applies again in each round."),
+    "undelivered": Reason(
+        "no sealer has finished downloading this guest's last update",
+        "The sealers may be busy, or your upload may be too slow. If you have limited it, raise the limit "
+        "(--max-mbit).",
     ),
 }
-"""The words for each `Rejection`, and for an update that has not reached a sealer."""
+"""The words for each `Obstacle`."""
+
+
+def describe_guest_pause(obstacle: str) -> Notice:
+    """Return why a guest waits that has trained as much as one update may hold."""
+    reason = OBSTACLES[obstacle]
+    hint = f"Its work is kept, and training resumes by itself. {reason.hint}"
+    text = f"training is paused because {reason.cause}"
+    return Notice.warning(Code.PAUSED_FOR_SEALER, text, hint=hint, obstacle=obstacle)
 
 
 def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
-    """Yield a notice if this guest's work is being wasted."""
+    """Yield a notice if this guest's work does not count."""
     reason = REASONS.get(guest.last_reason)
-    if guest.unreachable_s > QUIET_UNREACHABLE_S:
+    obstacle = OBSTACLES.get(guest.obstacle)
+    if obstacle and guest.hindered_s > QUIET_OBSTACLE_S:
         yield Notice.warning(
             Code.NO_SEALER_FOR_GUEST,
-            f"no sealer has taken this guest's updates for {format_duration(guest.unreachable_s)}, so its work does "
-            "not count",
-            hint="Check your network, and ask the run's admin whether a sealer is running. A bucket does not carry a "
-            "guest's updates. Training goes on, and the newest update is sent when a sealer is back.",
-            unreachable_s=guest.unreachable_s,
+            f"this guest has been unable to hand over its work for {format_duration(guest.hindered_s)}, because "
+            f"{obstacle.cause}",
+            hint=f"The work is kept for its next update, and training pauses once that is full. {obstacle.hint}",
+            obstacle=guest.obstacle,
+            hindered_s=guest.hindered_s,
         )
     # An honest node never sends an invalid update by chance, so one is enough.
     elif reason and guest.num_unused_in_a_row >= (1 if guest.last_reason == "invalid" else MIN_UNUSED_IN_A_ROW):

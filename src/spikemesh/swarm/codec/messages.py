@@ -6,7 +6,7 @@
     SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
     GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
-    Submission       Receipt         offer a guest's update to a sealer
+    Submission       Receipt         check in with a sealer as a guest, or offer it an update
     any request      Refusal         decline the request
 
 The *genesis* is a run's definition, and a *record* is a signed update. A *blob* is large data, such as a delta, that is
@@ -42,7 +42,7 @@ from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import FINGERPRINT_BYTES, MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 MAX_PART_BYTES = 4 << 20
 """Maximum number of blob bytes in one message."""
 
@@ -164,7 +164,7 @@ class Rejection(StrEnum):
     FINISHED = "finished"
     """The run's budget is spent."""
     INVALID = "invalid"
-    """The update is malformed, denser than the run allows, carries buffers or claims more than a round."""
+    """The update is malformed, or its signer is a member."""
     EMPTY = "empty"
     """The update changes almost nothing."""
     OVERSIZED = "oversized"
@@ -180,9 +180,12 @@ class Rejection(StrEnum):
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
-    """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta."""
+    """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta.
 
-    record: EncodedRecord
+    Without a `record`, the guest only *checks in*: it asks for a place in a batch, and for the outcomes of its updates.
+    """
+
+    record: EncodedRecord | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -192,24 +195,25 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     rejection: Rejection | None
 
 
-SubmissionState = Literal["downloading", "queued", "judged", "later", "full"]
+SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full"]
 
 
 class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
     """The reply to `Submission`.
 
     Attributes:
-        seq: The sequence number of the submitted update.
-        state: "downloading" while the guest must keep the delta, and "queued" once the sealer has it. "judged" if
-            `outcomes` says whether the update was used or rejected. "later" if the batch has enough updates of this
-            guest, and "full" if it has no place for this guest, which may then try another sealer.
-        retry_s: When the open batch will have closed, or else when to ask again, in seconds from now.
+        state: "ready" if a guest that checks in has a place. "downloading" while the guest must keep the delta, and
+            "queued" once the sealer has it. "judged" if `outcomes` says whether the offered update was used or
+            rejected. "later" if the guest must offer it again after this batch, and "full" if the batch has no place
+            for this guest, which may then try another sealer.
+        due_s: When the guest should hand over its next update, in seconds from now.
+        max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
     """
 
-    seq: Counter
     state: SubmissionState
-    retry_s: Annotated[float, Meta(ge=0, le=600)]
+    due_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
+    max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
 
 

@@ -17,7 +17,7 @@ violation. Encoders raise the first message as a `ValueError`, and decoders rais
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -69,21 +69,17 @@ MAX_CONFIG_VALUE_CHARS = 1 << 19
 """A model's config may hold its whole tokenizer."""
 MIN_FIXED_POINT_EXPONENT = -64
 
-SUPPORTED_RULES: frozenset[str] = frozenset()
-"""The names of the optional validation rules that this version can enforce.
-
-A node refuses to join a run whose genesis lists any other rule in `Genesis.rules`.
-"""
+ROUND_S_RANGE = (0.1, 86_400.0)
+"""The shortest and the longest round that a public run can set for its guests."""
 
 _BODY_DECODER = msgspec.msgpack.Decoder(Update)
 _GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
 
 
 class _GenesisHeader(msgspec.Struct):
-    """The genesis fields that determine whether this version of spikemesh can read the rest of the genesis."""
+    """The genesis field that determines whether this version of spikemesh can read the rest of the genesis."""
 
     format: int
-    rules: dict[str, msgspec.Raw] = {}
 
 
 _HEADER_DECODER = msgspec.msgpack.Decoder(_GenesisHeader)
@@ -165,13 +161,13 @@ def decode_genesis(data: bytes) -> Genesis:
     """Decode and validate an untrusted genesis.
 
     Raises:
-        UnsupportedFormat: If the run has a different format version or unknown rules.
+        UnsupportedFormat: If the run has a different format version.
         InvalidData: If the genesis is malformed, not canonical or out of range.
     """
     if len(data) > MAX_GENESIS_BYTES:
         raise InvalidData(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
     header = parse(_HEADER_DECODER, data, "genesis")
-    for problem in _find_compatibility_problems(header.format, header.rules):
+    for problem in _find_compatibility_problems(header.format):
         hint = "Install the version that created the run." if header.format < FORMAT else advise_upgrade()
         raise UnsupportedFormat(problem, hint=hint)
     genesis = parse_canonical(_GENESIS_DECODER, data, "genesis")
@@ -195,12 +191,10 @@ def decode_downloaded_genesis(data: bytes, run_id: bytes) -> Genesis:
         raise UnsupportedFormat(error.problem, hint=error.hint or advise_upgrade()) from error
 
 
-def _find_compatibility_problems(format_version: int, rules: Iterable[str]) -> Iterator[str]:
-    """Check the format version and rules. This runs first, so that a newer genesis is not reported as corrupt."""
+def _find_compatibility_problems(format_version: int) -> Iterator[str]:
+    """Check the format version. This runs first, so that a newer genesis is not reported as corrupt."""
     if format_version != FORMAT:
         yield f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}"
-    elif unknown := sorted(set(rules) - SUPPORTED_RULES):
-        yield f"this run has rules that this version of spikemesh cannot enforce ({', '.join(unknown):.200})"
 
 
 def compute_run_id(genesis: Genesis) -> bytes:
@@ -255,7 +249,7 @@ def _find_pool_problems(body: Update) -> Iterator[str]:
 
 
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
-    yield from _find_compatibility_problems(genesis.format, genesis.rules)
+    yield from _find_compatibility_problems(genesis.format)
     yield from check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
     yield from _check_length("admin", genesis.admin, ID_BYTES)
     yield from _check_length("founder", genesis.founder, ID_BYTES)
@@ -265,6 +259,7 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("fixed_point_exponent", genesis.fixed_point_exponent, MIN_FIXED_POINT_EXPONENT, 0)
     yield from check_range("length of the architecture's name", len(genesis.architecture), 0, MAX_NAME_CHARS)
     yield from _find_budget_problems(genesis)
+    yield from _find_round_problems(genesis)
     yield from _find_config_problems("model", genesis.model)
     yield from _find_config_problems("train", genesis.train)
     yield from _find_config_problems("outer", genesis.outer)
@@ -284,6 +279,16 @@ def _find_budget_problems(genesis: Genesis) -> Iterator[str]:
         yield from check_range("round_tokens", genesis.round_tokens, 1, MAX_TOKENS)
     elif genesis.budget_tokens is not None or genesis.round_tokens is not None:
         yield "a genesis must have both budget_tokens and round_tokens, or neither"
+
+
+def _find_round_problems(genesis: Genesis) -> Iterator[str]:
+    if genesis.round_s is None:
+        return
+    shortest_s, longest_s = ROUND_S_RANGE
+    if not shortest_s <= genesis.round_s <= longest_s:
+        yield f"round_s must be in {shortest_s}..{longest_s}, got {genesis.round_s}"
+    if not genesis.is_public:
+        yield "only a public run can have round_s"
 
 
 def _find_tensor_problems(spec: TensorSpec) -> Iterator[str]:

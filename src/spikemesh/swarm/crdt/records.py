@@ -38,7 +38,7 @@ MAX_POOL_ENTRIES = 256
 Scalar = bool | int | float | str
 
 
-FORMAT = 4
+FORMAT = 5
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
 
@@ -75,12 +75,12 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         dataset: Describes the data to train on and the validation set, in a format that belongs to `architecture`.
         budget_tokens: The number of tokens that all workers together train on, until the admin decides otherwise. None
             if the workers' own loops decide when to stop, as with `attach`.
-        round_tokens: The number of tokens in one round of one worker. It is None exactly if `budget_tokens` is.
+        round_tokens: The number of tokens in one round of one member. It is None exactly if `budget_tokens` is.
+        round_s: The length of the guests' rounds in a public run. None stands for a default, which depends on the size
+            of the model and on the number of sealers.
         model: The model configuration.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
-        rules: Reserved for additional validation rules that every node must enforce. If a node does not know one of
-            these rules, it refuses to join the run.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
             tensors in this order.
         buffers: The buffers and small frozen parameters of an attached model that nodes share, sorted by name.
@@ -101,10 +101,10 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     dataset: bytes = b""
     budget_tokens: int | None = None
     round_tokens: int | None = None
+    round_s: float | None = None
     model: dict[str, Scalar]
     train: dict[str, Scalar]
     outer: dict[str, Scalar]
-    rules: dict[str, Scalar] = {}
     tensors: tuple[TensorSpec, ...]
     buffers: tuple[BufferSpec, ...] = ()
     local_tensors: tuple[LocalTensor, ...] = ()
@@ -119,14 +119,9 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     def find_excess_claim(self, update: Update) -> str | None:
         """Return why an update claims more than the run allows, or None. Otherwise one could spend the budget."""
-        if update.pool is not None and not self.is_public:
-            return "the update is a pool, but a private run has no guests"
-        if self.round_tokens is None:
-            return None
-        for entry in update.pool or ():
-            if entry.num_tokens > entry.num_updates * self.round_tokens:
-                return f"the pool claims {entry.num_tokens} tokens for only {entry.num_updates} rounds"
-        if update.pool is None and update.num_tokens > self.round_tokens:
+        if update.pool is not None:  # Its sealer limits what each guest claims.
+            return None if self.is_public else "the update is a pool, but a private run has no guests"
+        if self.round_tokens is not None and update.num_tokens > self.round_tokens:
             return f"the update claims {update.num_tokens} tokens, but a round of this run has {self.round_tokens}"
         return None
 

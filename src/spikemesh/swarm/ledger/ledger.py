@@ -95,7 +95,7 @@ class Ledger:
         budget_bytes: Total size of the deltas to keep.
 
     Attributes:
-        outbox: On a guest (a worker without an invite), its updates that no sealer has downloaded yet. Their deltas are
+        outbox: On a guest (a worker without an invite), its update that no sealer has downloaded yet. Its delta is
             stored, although the updates are not in the replica.
         before_change: Called just before decisions or a manifest take effect, with the old replica and the result of
             checking the new sum. The node uses it to save the old model as a *restore point*, to which the admin can
@@ -216,23 +216,21 @@ class Ledger:
         self.collect_garbage()  # The tail has grown, which leaves less of the disk budget for the archive.
         return new
 
-    def add_to_outbox(self, record: Record, delta: Blob, keep: Record | None = None) -> list[Record]:
-        """Store this guest's update and its delta. It replaces all unsent updates but `keep`, which are returned."""
+    def add_to_outbox(self, record: Record, delta: Blob) -> None:
+        """Store this guest's update and its delta."""
         self.store.blobs.put_verified(record.body.delta_hash, delta)
-        old = self.outbox.unsent
-        kept = [other for other in old if other == keep]
-        self._set_outbox(Outbox(record, (*kept, record)))
-        return [other for other in old if other != keep]
+        self._set_outbox(Outbox(record, is_unsent=True))
 
-    def remove_from_outbox(self, record: Record) -> None:
-        """Delete an unsent update and its delta, because it was delivered or can no longer count."""
-        self._set_outbox(Outbox(self.outbox.newest, tuple(other for other in self.outbox.unsent if other != record)))
+    def empty_outbox(self) -> None:
+        """Delete the delta of the unsent update, because it was delivered or can no longer count."""
+        self._set_outbox(Outbox(self.outbox.newest))
 
     def _set_outbox(self, outbox: Outbox) -> None:
         old = self.outbox
         self.store.set_value(OUTBOX_KEY, outbox.encode())
         self.outbox = outbox
-        self.collect_garbage(record.body.delta_hash for record in old.unsent)
+        if old.unsent is not None:
+            self.collect_garbage([old.unsent.body.delta_hash])
 
     def recompute(self) -> bool:
         """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them."""
@@ -471,7 +469,8 @@ class Ledger:
     def _list_kept(self) -> set[bytes]:
         """Return the blobs to keep, besides those of the archive and of a download."""
         kept = {self.genesis.init_hash, *list_required(self.stored_records)}
-        kept.update(record.body.delta_hash for record in self.outbox.unsent)
+        if self.outbox.unsent is not None:
+            kept.add(self.outbox.unsent.body.delta_hash)
         return kept
 
     def _start_archive(self) -> None:

@@ -1,7 +1,7 @@
-"""The outbox of a guest: its signed updates that no sealer has downloaded yet.
+"""The outbox of a guest: its signed update that no sealer has downloaded yet.
 
-A guest's own updates never join its record set, because only the sealers' pools count. The outbox keeps them across a
-restart, and the ledger keeps their deltas in its store, from which a sealer downloads them.
+A guest's own updates never join its record set, because only the sealers' pools count. The outbox keeps one across a
+restart, and the ledger keeps its delta in the store, from which a sealer downloads it.
 """
 
 from __future__ import annotations
@@ -16,31 +16,34 @@ from spikemesh.swarm.crdt import Record
 
 OUTBOX_KEY = "outbox"
 
-_DECODER = msgspec.msgpack.Decoder(tuple[bytes, tuple[bytes, ...]])
+_DECODER = msgspec.msgpack.Decoder(tuple[bytes, bool])
 
 
 class Outbox(NamedTuple):
-    """A guest's updates.
+    """A guest's last update.
 
     Attributes:
         newest: The last update that the guest has signed, even if it was delivered. It may never appear in a pool, so
             only this tells a restarted guest its last sequence number and round.
-        unsent: The updates that wait for a sealer, oldest first. There are at most two.
+        is_unsent: Whether that update still waits for a sealer.
     """
 
     newest: Record | None = None
-    unsent: tuple[Record, ...] = ()
+    is_unsent: bool = False
+
+    @property
+    def unsent(self) -> Record | None:
+        return self.newest if self.is_unsent else None
 
     @classmethod
     def decode(cls, data: bytes | None, run_id: bytes) -> Outbox:
         """Decode what `encode` has returned. None stands for a node that has never submitted an update."""
         if not data:
             return cls()
-        newest, unsent = parse(_DECODER, data, "outbox")
-        records = tuple(decode_stored_record(wire, run_id=run_id) for wire in unsent)
-        return cls(decode_stored_record(newest, run_id=run_id), records)
+        newest, is_unsent = parse(_DECODER, data, "outbox")
+        return cls(decode_stored_record(newest, run_id=run_id), is_unsent)
 
     def encode(self) -> bytes:
         if self.newest is None:
             return b""
-        return encode((self.newest.wire, [record.wire for record in self.unsent]))
+        return encode((self.newest.wire, self.is_unsent))

@@ -7,7 +7,8 @@ Modules:
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
     pooler: In a public run, a sealer also publishes the updates of *guests*, the workers without an invite, as pools.
     guest_queue, guest_places, guest_log: Which of those updates a sealer takes, and what has become of them.
-    submitter: A guest delivers its updates to a sealer.
+    schedule: When a sealer closes its batches, and when its guests hand over their updates.
+    submitter: A guest checks in with a sealer, and delivers its updates.
 """
 
 from typing import Literal

@@ -24,9 +24,8 @@ class NewKeyPlaces:
         get_reputation: Returns the reputation of a key, which is 0 if the key is unknown.
 
     Attributes:
-        reserved: The keys that have a place, and have not used it yet.
-        taken: The keys that have used their place. It stays taken even if the download fails, or a key that withholds
-            its deltas could take the same place again and again.
+        reserved: The keys for which a place is kept, and which have not asked for it yet.
+        taken: The keys that have a place. It stays taken even if no update arrives.
     """
 
     def __init__(self, secret: bytes, get_reputation: Callable[[bytes], float]) -> None:

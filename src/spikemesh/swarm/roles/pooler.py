@@ -1,8 +1,8 @@
 """Publish the guests' updates as pools, if the admin has named this node as a sealer of a public run.
 
-`Service` passes each submission to `Pooler.submit`, and `GuestQueue` collects the updates in a *batch*. At fixed
-times the pooler *closes* the batch: `Aggregator` screens and adds up its updates in a background thread, and the pooler
-signs the sum as one update, a *pool*. See docs/design/pooling.md.
+`Service` passes each submission to `Pooler.submit`, and `GuestQueue` collects the updates in a *batch*. After each
+round of its `Schedule`, the pooler *closes* the batch: `Aggregator` turns its updates into one step in a background
+thread, and the pooler signs that as one update, a *pool*. See docs/design/pooling.md.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Mapping, Sequence, Set
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -23,9 +22,9 @@ from spikemesh.swarm.codec import PackedDelta, Receipt, Rejection, decode_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
-from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_interval_s
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.guest_queue import GuestQueue, QueuedUpdate, find_rejection
+from spikemesh.swarm.roles.schedule import Schedule, get_max_update_tokens
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 
@@ -36,16 +35,13 @@ MAX_OBSERVED_DELTAS = 64
 """Of these updates, it reads only the deltas of the newest ones. A copy of an older delta is of no use anyway."""
 
 OUTAGE_RETRY_S = 60.0
-MIN_RETRY_S = 0.5
-MAX_RETRY_S = 60.0
-"""The bounds on the wait that a receipt suggests. A waiting guest thus notices in time that its sealer has gone."""
 
 MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 """What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
 
 
 class _Moderation(NamedTuple):
-    """The facts whose change means that the remainder may hold work which must no longer count."""
+    """The facts whose change means that the momentum and the remainder may hold work which must no longer count."""
 
     banned: Set[bytes]
     reset: ResetRef
@@ -79,9 +75,9 @@ class Pooler:
         self._lock = asyncio.Lock()
         self._is_running = False
         self._has_batch_failed = False
-        self._next_close_s = 0.0
+        self._schedule = Schedule(context.ledger, context.clock)
         self._moderation = self._read_moderation()
-        self.queue = GuestQueue(context, model.topk_fraction, lambda: self.guests, _derive_secret(context, b"lots"))
+        self.queue = GuestQueue(context, self._schedule, lambda: self.guests, _derive_secret(context, b"lots"))
         self.outage: str | None = None
 
     @property
@@ -101,14 +97,14 @@ class Pooler:
     def is_established(self, key: bytes) -> bool:
         return self.queue.is_established(key)
 
-    def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
+    def submit(self, key: bytes, wire: bytes | None, source: Source) -> Receipt:
         """Take the encoded record of the guest `key`, whose delta `source` has. See `GuestInbox.submit`."""
+        if wire is None:
+            return self.queue.check_in(key)
         record = decode_record(wire, run_id=self._context.ledger.run_id)
         if record.body.signer != key:
             raise InvalidData("only the signer of an update may submit it")
-        remaining_s = self._next_close_s - self._context.clock.monotonic_s()
-        retry_s = min(MAX_RETRY_S, max(0.0, remaining_s) + MIN_RETRY_S)
-        return self.queue.submit(record.body, source, retry_s)
+        return self.queue.submit(record.body, source)
 
     async def run(self) -> None:
         """Pool the guests' updates until canceled. Call `close_batch` afterward, to publish what has been collected."""
@@ -149,13 +145,13 @@ class Pooler:
         old = self._moderation
         self._moderation = self._read_moderation()
         if self._moderation != old:
-            await context.offload(screening.aggregator.clear_remainder)
+            await context.offload(screening.aggregator.clear_state)
         # The guests have trained on this sealer's model, so their work is lost with its branch.
         is_discarded = self._moderation.num_discarded > old.num_discarded
-        for queued in [queued for updates in self.queue.waiting.values() for queued in updates]:
+        for queued in list(self.queue.waiting.values()):
             rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(queued.update, context.ledger.records)
             if rejection is not None:
-                self.queue.judge(queued, rejection)
+                self.queue.judge(queued.update, rejection)
         return screening
 
     def _read_moderation(self) -> _Moderation:
@@ -164,50 +160,34 @@ class Pooler:
     async def _close_forever(self) -> None:
         context = self._context
         clock = context.clock
-        closing_s = 0.0
         while True:
             await context.admission.wait_for(lambda: context.is_sealer)
-            wait_s = self._compute_wait_s(closing_s)
-            self._next_close_s = clock.monotonic_s() + wait_s
-            await clock.sleep(wait_s)
+            await clock.sleep(self._schedule.remaining_s)
 
             # A node that is stopped in the meantime still publishes the pool that it has computed.
-            start_s = clock.monotonic_s()
             closing = asyncio.ensure_future(self.close_batch())
             try:
                 await asyncio.shield(closing)
             except asyncio.CancelledError:
                 await closing
                 raise
-            closing_s = clock.monotonic_s() - start_s
 
             while self.outage is not None:
                 await clock.sleep(OUTAGE_RETRY_S)
                 await self._check_outage()
 
-    def _compute_wait_s(self, closing_s: float) -> float:
-        """Return the time until the next batch closes, given how long the last one has taken to close."""
-        context = self._context
-        sealers = sorted(context.ledger.roster.sealers | {context.identity.id})
-        interval_s = compute_interval_s(context.ledger.num_coordinates, self._model.topk_fraction, len(sealers))
-        # A timer may end a little early, and the same moment must not come up twice.
-        rest_s = max(closing_s * (1 / CLOSING_SHARE - 1), interval_s / 4 - closing_s)
-        # The sealers take evenly spaced turns by the time of day. If their clocks disagree, only the spacing suffers.
-        offset_s = interval_s * sealers.index(context.identity.id) / len(sealers)
-        return rest_s + (offset_s - context.clock.time_s() - rest_s) % interval_s
-
     async def close_batch(self) -> bool:
         """Screen the downloaded updates now, and publish their pool. Return whether there was one."""
         async with self._lock:
+            screening = await self._follow() if self.queue.waiting and self._can_publish() else None
+            batch = self.queue.start_closing()
             has_published = False
-            if self.queue.waiting and self._can_publish():
-                screening = await self._follow()
-                batch = self.queue.start_closing()
-                if batch:
-                    has_published = await self._close(screening, batch)
+            if screening is not None and batch:
+                has_published = await self._close(screening, batch)
+                self._schedule.record_closing()
             elif not self._context.is_sealer:  # The admin has removed this sealer, so its batch would wait forever.
-                for queued in self.queue.start_closing():
-                    self.queue.judge(queued, Rejection.WITHHELD)
+                for queued in batch:
+                    self.queue.judge(queued.update, Rejection.WITHHELD)
             self.queue.end_closing()
             return has_published
 
@@ -229,14 +209,14 @@ class Pooler:
             if closed.entries:
                 has_published = await context.admission.change(self._publish, closed, replica.records)
                 if not has_published:
-                    await context.offload(screening.aggregator.clear_remainder)
+                    await context.offload(screening.aggregator.clear_state)
 
         self._has_batch_failed = False
         for queued, rejection in zip(batch, rejections, strict=True):
+            verdict = rejection
             if rejection is None and not has_published:
-                self.queue.judge(queued, find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD)
-            else:
-                self.queue.judge(queued, rejection)
+                verdict = find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD
+            self.queue.judge(queued.update, verdict)
         num_used = rejections.count(None) if has_published else 0
         text = f"closed a batch of {len(batch)} updates from guests, and used {num_used}"
         context.events.emit(Notice.debug(Code.BATCH_CLOSED, text, num_updates=len(batch), num_used=num_used))
@@ -301,7 +281,7 @@ class _Screening:
         self._num_sealed = 0  # The length of the history at the last call of `observe`.
         self.aggregator = Aggregator(
             model,
-            num_coordinates=ledger.num_coordinates,
+            tensors=ledger.genesis.tensors,
             fixed_point_exponent=ledger.genesis.fixed_point_exponent,
             rng=np.random.default_rng(int.from_bytes(_derive_secret(context, b"screening"))),
             scratch_folder=ledger.store.folder,
@@ -317,8 +297,8 @@ class _Screening:
         for age, record in reversed(list(enumerate(new))):
             body = record.body
             blob = self._ledger.sums.read_blob(body.delta_hash) if age < MAX_OBSERVED_DELTAS else None
-            open_stored = None if blob is None else partial(self._open, blob)
-            self.aggregator.observe(body, open_stored, is_own=body.signer == self._own_id and body.pool is not None)
+            delta = None if blob is None else self._open(blob)
+            self.aggregator.observe(body, delta, is_own=body.signer == self._own_id and body.pool is not None)
             self._observed_ids[record.id] = None
             if len(self._observed_ids) > 4 * MAX_OBSERVED:
                 del self._observed_ids[next(iter(self._observed_ids))]
@@ -326,16 +306,14 @@ class _Screening:
     def close(self, batch: Sequence[QueuedUpdate], replica: Replica, now_s: float) -> ClosedBatch:
         records = replica.records
         budget_tokens = records.budget_tokens
+        max_claim = get_max_update_tokens(records)
         return self.aggregator.close_batch(
-            [Submitted(queued.update, partial(self._open_queued, queued)) for queued in batch],
+            [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in batch],
             self._ledger.materialize(replica.accumulator),
-            active_workers=records.active_workers,
+            num_sealers=max(1, len(records.roster.sealers)),
             now_s=now_s,
             max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
         )
-
-    def _open_queued(self, queued: QueuedUpdate) -> PackedDelta:
-        return self._open(queued.read_delta())
 
     def _open(self, blob: bytes | memoryview) -> PackedDelta:
         ledger = self._ledger

@@ -68,8 +68,10 @@ class GuestInbox(Protocol):
     def is_established(self, key: bytes) -> bool:
         """Return whether a guest's updates have earned it priority over new keys."""
 
-    def submit(self, key: bytes, wire: bytes, source: Source) -> Receipt:
+    def submit(self, key: bytes, wire: bytes | None, source: Source) -> Receipt:
         """Take an encoded record from the guest `key`, and start to download its delta from `source`.
+
+        Without a record, the guest only checks in.
 
         Raises:
             InvalidData: The record is malformed, or `key` has not signed it. This has no effect on any guest.

@@ -137,13 +137,14 @@ class GossipBackend:
         informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
         return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
-    async def submit(self, sealer: bytes, record: Record) -> Receipt | None:
-        """Offer this guest's update to a sealer. Return None if it refuses, or at once if it is known to be gone."""
+    async def submit(self, sealer: bytes, record: Record | None) -> Receipt | None:
+        """Offer this guest's update to a sealer, or check in. Return None if it refuses, or is known to be gone."""
         peer = self._peers.get(sealer)
         if peer is None or not peer.is_reachable:
             return None
+        submission = Submission(record=None if record is None else record.wire)
         try:
-            return await call_peer(self._transport, peer.address, Submission(record=record.wire), Receipt)
+            return await call_peer(self._transport, peer.address, submission, Receipt)
         except PeerRefused:
             return None
         except (PeerUnreachable, InvalidData):

@@ -37,6 +37,9 @@ Result = TypeVar("Result")
 REQUESTS_PER_PEER = 4
 """Number of concurrent part requests per peer. This is enough to saturate a link."""
 
+SHARED_PART_TIMEOUT_S = REQUEST_TIMEOUT_S + (REQUESTS_PER_PEER + 1) * PART_BYTES / MIN_BYTES_PER_S
+"""The timeout of one of these requests. It shares the peer's link with the others, and with some further traffic."""
+
 GRACE_S = 1.0
 """How much longer than expected a request may take before it is late. `wait_for_batch` waits this long too."""
 
@@ -305,7 +308,7 @@ class MultipartDownload:
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
             try:
-                data = await self._fetch_checked_part(peer, hashes, index)
+                data = await self._fetch_checked_part(peer, hashes, index, timeout_s=SHARED_PART_TIMEOUT_S)
             except (PeerUnreachable, InvalidData) as error:
                 if active.pop(peer.id, None) is not None:
                     self._note_failure(peer, error)
@@ -316,12 +319,18 @@ class MultipartDownload:
                 await self._store_part(peer, hashes, index, data)
 
     async def _fetch_checked_part(
-        self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int, *, is_urgent: bool = False
+        self,
+        peer: PeerAddress,
+        hashes: tuple[bytes, ...],
+        index: int,
+        *,
+        timeout_s: float | None = None,
+        is_urgent: bool = False,
     ) -> bytes:
         offset = index * PART_BYTES
         length = self._get_part_bytes(index)
         data = await fetch_part(
-            self._transport, peer, self._digest, offset, length, self._num_bytes, is_urgent=is_urgent
+            self._transport, peer, self._digest, offset, length, self._num_bytes, timeout_s, is_urgent=is_urgent
         )
         if blake3(data).digest() != hashes[index]:
             raise InvalidData(f"part {index} from peer {peer} does not match the part list")

@@ -164,13 +164,16 @@ class Service:
 
     async def _serve_part(self, peer_id: bytes, request: GetBlob) -> Message:
         async with self._limit_threads(peer_id):
-            if self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
+            unsent = self._ledger.outbox.unsent
+            if unsent is not None and request.hash == unsent.body.delta_hash and peer_id in self._ledger.roster.sealers:
+                self._uploads.count_own_update(_count_part_bytes(request, unsent.body.delta_bytes))
+            elif self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
                 # "Busy" tells the peer that asking again is worthwhile, so it must not be said of a missing blob.
                 try:
                     total_bytes = await self._offload(self._ledger.store.blobs.size, request.hash)
                 except BlobMissing:
                     return _refuse_missing(request.hash)
-                num_bytes = max(0, min(request.length, total_bytes - request.offset))
+                num_bytes = _count_part_bytes(request, total_bytes)
                 if not self._uploads.admit(peer_id, num_bytes, is_urgent=request.is_urgent):
                     return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
             return await self._offload(self._read_part, request)
@@ -216,6 +219,10 @@ class Service:
             self._ledger.sums.read_blob(digest)  # A full read drops the damaged file, and `Repair` replaces it.
             raise BlobMissing
         return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
+
+
+def _count_part_bytes(request: GetBlob, total_bytes: int) -> int:
+    return max(0, min(request.length, total_bytes - request.offset))
 
 
 def _refuse_missing(digest: bytes) -> Refusal:

@@ -2,14 +2,15 @@
 
 If a sealer served all guests at once, each would get so little of its link that all requests would time out. A node
 therefore has only a few *upload permits*. A guest that finishes quickly can pass the blob on, so the number of sources
-doubles again and again. A guest also uploads no more than it downloads, which spreads the traffic evenly.
-`relaying` is the side that downloads. See docs/design/pooling.md.
+doubles again and again. A guest also uploads no more than it downloads, including its own updates, which spreads the
+traffic evenly. `relaying` is the side that downloads. See docs/design/pooling.md.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from spikemesh.swarm.codec import Selection
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.transport import Transport
@@ -52,6 +53,11 @@ class Uploads:
         self._allowance_bytes = FIRST_ALLOWANCE_BYTES
         self._credited_bytes = 0
 
+    def count_own_update(self, num_bytes: int) -> None:
+        """Take a part of this guest's own update out of the allowance. It is always sent, and needs no permit."""
+        self._credit_downloads()
+        self._spend(num_bytes)
+
     def admit(self, peer_id: bytes, num_bytes: int, *, is_urgent: bool) -> bool:
         """Return whether to send `num_bytes` of a blob to a non-member now. If so, they are counted as sent.
 
@@ -61,6 +67,8 @@ class Uploads:
         """
         if num_bytes <= SMALL_MESSAGE_BYTES and peer_id not in self._permits:
             return True  # A refusal and a second request would cost almost as much.
+        if self._is_link_needed():
+            return False
         self._credit_downloads()
         if self._allowance_bytes <= 0 and not is_urgent and not self._context.is_member:
             return False
@@ -73,8 +81,17 @@ class Uploads:
             permit = _Permit(taken_s=now_s, reserved_until_s=now_s)
             self._permits[peer_id] = permit
         permit.reserved_until_s = max(permit.reserved_until_s, now_s + num_bytes / LINGER_BYTES_PER_S)
-        self._allowance_bytes = max(self._allowance_bytes - num_bytes, -MAX_ALLOWANCE_BYTES)
+        self._spend(num_bytes)
         return True
+
+    def _is_link_needed(self) -> bool:
+        """Return whether this guest is too slow to send whole updates, and is trying to deliver a partial one."""
+        ledger = self._context.ledger
+        unsent = ledger.outbox.unsent
+        return unsent is not None and unsent.body.delta_bytes < Selection().count_bytes(ledger.num_coordinates)
+
+    def _spend(self, num_bytes: int) -> None:
+        self._allowance_bytes = max(self._allowance_bytes - num_bytes, -MAX_ALLOWANCE_BYTES)
 
     def _credit_downloads(self) -> None:
         downloaded_bytes = self._context.downloader.num_downloaded_bytes

@@ -1,0 +1,70 @@
+"""Decide when a guest's round ends. A member counts steps, but a guest trains until its sealer wants the update."""
+
+from __future__ import annotations
+
+from spikemesh.diloco.round_length import MAX_LAG
+from spikemesh.notices import Notice
+from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S, describe_guest_pause
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.schedule import get_max_update_tokens, get_round_s
+
+MAX_HEAD_START = 0.5
+"""A guest ends its round at most this share of a round early, so that one slow step cannot cut the next short."""
+
+
+class GuestTimer:
+    """Times a guest's steps and its publishing, so that its update is ready when it is due."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._now_s = node.clock.monotonic_s
+        self._step_start_s = self._now_s()
+        self._step_s = 0.0
+        self._round_end_s = self._now_s()
+        self._publishing_s = 0.0
+
+    @property
+    def round_s(self) -> float:
+        return get_round_s(self._node.ledger.records)
+
+    @property
+    def max_bytes(self) -> int:
+        """The size that the next update may have."""
+        return self._node.submitter.max_bytes
+
+    def start_step(self) -> None:
+        self._step_start_s = self._now_s()
+
+    def end_step(self) -> None:
+        self._step_s = self._now_s() - self._step_start_s
+
+    def start_publishing(self) -> None:
+        self._round_end_s = self._now_s()
+
+    def end_publishing(self) -> None:
+        self._publishing_s = self._now_s() - self._round_end_s
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the update would be late after one more step. It is never due while no sealer would take it."""
+        head_start_s = min(self._step_s + self._publishing_s, MAX_HEAD_START * self.round_s)
+        return self._node.submitter.remaining_s <= head_start_s and not self._node.ledger.records.is_budget_spent
+
+    @property
+    def is_publishing_late(self) -> bool:
+        """Whether the loop has trained for as long as it may while its last round is being published."""
+        return self._now_s() - self._round_end_s >= MAX_LAG * self.round_s
+
+    def is_at_limit(self, num_steps: int, num_tokens: int) -> bool:
+        """Return whether a round with one more step would have more tokens than a sealer credits."""
+        if num_steps == 0:
+            return False
+        return num_tokens + num_tokens // num_steps > get_max_update_tokens(self._node.ledger.records)
+
+    def get_pause_reason(self) -> Notice | None:
+        """Return why a guest at its limit cannot go on, or None if it only waits for the end of the round."""
+        submitter = self._node.submitter
+        obstacle = submitter.obstacle
+        if obstacle is None or submitter.hindered_s <= QUIET_OBSTACLE_S:
+            return None
+        return describe_guest_pause(obstacle)
