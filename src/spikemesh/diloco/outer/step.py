@@ -5,8 +5,8 @@
     sent         = quantize(the top k values of local_update)
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
 
-Every node, including the sender, then adds `weight * sent` to its merged weights. A guest takes the same step, but sends
-the signs of all changes, and its sealer decides what is merged (see `spikemesh.swarm.pooling.outer_step`).
+Every node, including the sender, then adds `weight * sent` to its merged weights. A guest takes the same step, but
+sends the signs of all changes, and its sealer decides what is merged (see `spikemesh.swarm.pooling.outer_step`).
 
 The step needs no extra state, because the new local update stays in the worker's model:
 

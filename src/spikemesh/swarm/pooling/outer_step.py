@@ -142,8 +142,8 @@ class OuterStep:
                 outer_lr = min(outer_lr, MAX_PLAIN_OUTER_LR)
             else:
                 step = orthogonalize(step.reshape(matrix_shape)).ravel()
-            new_velocity = step if previous is None else MOMENTUM * previous.velocity[span] + step
-            change = outer_lr * (step + MOMENTUM * new_velocity)
+            new_velocity = step if previous is None else np.float32(MOMENTUM) * previous.velocity[span] + step
+            change = np.float32(outer_lr) * (step + np.float32(MOMENTUM) * new_velocity)
             velocity[span] = new_velocity
             remainder[span] = change if previous is None else previous.remainder[span] + change
 
