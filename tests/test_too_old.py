@@ -73,7 +73,6 @@ LATER_THINGS = {
     "ticket prefix": lambda: read_ticket("PREFIX", "spikemesh4"),
     "ticket content": lambda: read_ticket("BUCKET_SCHEMES", ("new",), ("new://bucket",)),
     "format": lambda: read_genesis(format=FORMAT + 1),
-    "rule": lambda: read_genesis(rules={"new": 1}),
     "genesis field": lambda: read_genesis(new=1),
     "model key": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={"new": 1})),
     "model layout": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={})),

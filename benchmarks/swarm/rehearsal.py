@@ -41,8 +41,9 @@ from tests.network.lab import find_missing_requirement
 
 CACHE = ROOT / "build" / "rehearsal"
 SHORT_TOKENS = 2_000_000
-SHORT_INNER_STEPS = 44
-"""Twice as many as in `nano`, whose rounds would be shorter than the time between two pools."""
+SHORT_ROUND_S = 8.0
+LONG_ROUND_S = 60.0
+"""The default rounds would leave each guest only a few steps, because all nodes share one small machine."""
 BATCH_FACTORS = (1, 4)
 """The baseline gets the better of these multiples of a worker's batch."""
 TARGET_RATIO = 1.06
@@ -50,11 +51,11 @@ TARGET_RATIO = 1.06
 
 def make_plan(version: str, stories: Path) -> Plan:
     if version == "short":
-        return Plan(preset="nano", inner_steps=SHORT_INNER_STEPS, num_tokens=SHORT_TOKENS, stories=stories)
+        return Plan(preset="nano", round_s=SHORT_ROUND_S, num_tokens=SHORT_TOKENS, stories=stories)
     config = load_preset("storybook").train
     return Plan(
         preset="storybook",
-        inner_steps=config.inner_steps,
+        round_s=LONG_ROUND_S,
         num_tokens=config.budget_tokens,
         stories=stories,
         has_faults=version == "full",

@@ -20,11 +20,11 @@ def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -
     )
     assert figures.num_used >= 0.9 * figures.num_submitted
     assert figures.newcomer_waits
-    assert figures.max_queued <= MAX_NEW_KEYS + 2 * 3
+    assert figures.max_queued <= MAX_NEW_KEYS + 3
 
 
 def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> None:
-    """How long guests idle depends on the machine, so tests/swarm/roles/test_pooler.py checks that in virtual time."""
+    """How long guests idle depends on the machine, so tests/swarm/roles/test_guest_rounds.py checks that."""
     figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=1, num_rounds=30)
     assert figures.num_digests == 1
     assert figures.num_credited_after_kill == figures.num_moved

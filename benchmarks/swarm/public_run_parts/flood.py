@@ -27,7 +27,7 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import MIN_INTERVAL_S
+from spikemesh.swarm.pooling.limits import MIN_ROUND_S
 from spikemesh.swarm.sync.rpc import call_peer
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import THETA0, make_update, peer_id
@@ -35,7 +35,7 @@ from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGu
 from tests.swarm.node.cluster import Cluster
 from tests.swarm.transport.memory import MemoryTransport
 
-ROUND_S = 2 * MIN_INTERVAL_S
+ROUND_S = MIN_ROUND_S
 WARM_UP_ROUNDS = 6
 FIRST_FLOOD_KEY = 1000
 
@@ -47,7 +47,7 @@ class FloodFigures:
     Attributes:
         num_submitted: The number of updates that the established guests have trained during the flood.
         num_used: How many of these are in pools.
-        newcomer_waits: For each newcomer whose work was used in time, the batches between its first update and then.
+        newcomer_waits: For each newcomer whose work was used in time, the batches between its start and then.
         num_flood_used: The number of the flood's updates in pools.
         max_queued: The most updates that the sealer has held at once.
     """
@@ -60,7 +60,7 @@ class FloodFigures:
 
 
 async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: int) -> None:
-    """Submit noise under one key, whenever a receipt says that there may be room. Every other key withholds it."""
+    """Submit noise under one key, twice per batch. Every other key withholds it."""
     transport = MemoryTransport(cluster.network, id=peer_id(index))
     delta = b""
 
@@ -77,16 +77,14 @@ async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: i
         # The greetings also flood the sealer's table of peers.
         await call_peer(transport, address, Hello(run_id=cluster.run_id, address=PeerInfo(id=peer_id(index))), Welcome)
         for seq in itertools.count(1):
-            delta = model.make_delta(THETA0, seed=index << 20 | seq, signal=0)
+            delta = model.make_signs(THETA0, seed=index << 20 | seq, signal=0)
             record, _ = make_update(index, seq, delta=delta, invite=None, run_id=cluster.run_id)
             is_taken = False
             while not is_taken:
-                wait_s = MIN_INTERVAL_S
                 with contextlib.suppress(PeerUnreachable, InvalidData):
                     receipt = await call_peer(transport, address, Submission(record=record.wire), Receipt)
                     is_taken = receipt.state in ("queued", "judged")
-                    wait_s = 0.0 if is_taken else receipt.retry_s
-                await cluster.clock.sleep(wait_s)
+                await cluster.clock.sleep(0.0 if is_taken else ROUND_S / 2)
     finally:
         await transport.close()
 
@@ -107,7 +105,7 @@ async def run_flood(num_keys: int, num_established: int, num_newcomers: int, num
 
         guests = [await start_guest(number) for number in range(1, 1 + num_established)]
         keys = [guest.node.id for guest in guests]
-        await asyncio.gather(*(guest.train(ROUND_S, WARM_UP_ROUNDS) for guest in guests))
+        await asyncio.gather(*(guest.train(WARM_UP_ROUNDS) for guest in guests))
         await clock.sleep(ROUND_S)
         assert all(map(sealer.context.is_established, keys))
         num_used_before = count_used(keys)
@@ -120,17 +118,17 @@ async def run_flood(num_keys: int, num_established: int, num_newcomers: int, num
         async def join_and_train(number: int) -> None:
             newcomer = await start_guest(number)
             start_s = clock.monotonic_s()
+            background.append(group.create_task(newcomer.train()))
             while not count_used([newcomer.node.id]):
-                await newcomer.submit()
                 await clock.sleep(ROUND_S)
-            waits.append((clock.monotonic_s() - start_s) / MIN_INTERVAL_S)
+            waits.append((clock.monotonic_s() - start_s) / ROUND_S)
 
-        background += [group.create_task(join_and_train(500 + index)) for index in range(num_newcomers)]
-        training = asyncio.gather(*(guest.train(ROUND_S, num_rounds) for guest in guests))
+        background.extend([group.create_task(join_and_train(500 + index)) for index in range(num_newcomers)])
+        training = asyncio.gather(*(guest.train(num_rounds) for guest in guests))
         max_queued = 0
         while not training.done():
             max_queued = max(max_queued, sealer.pooler.queue.num_updates)
-            await clock.sleep(MIN_INTERVAL_S / 8)
+            await clock.sleep(ROUND_S / 8)
         await clock.sleep(ROUND_S)  # The last updates reach a pool.
         for task in background:
             task.cancel()
@@ -146,16 +144,15 @@ async def run_flood(num_keys: int, num_established: int, num_newcomers: int, num
 
 def measure_flood(report: Report) -> None:
     num_newcomers = 8
-    num_rounds = 75
+    num_rounds = 150
     figures = run_in_virtual_time(run_flood(1000, 16, num_newcomers, num_rounds))
     note = f"of {figures.num_submitted} updates of 16 established guests, while 1,000 keys send noise or withhold it"
     report.at_least("established.used", figures.num_used / figures.num_submitted, "share", target=0.9, note=note)
     waits = figures.newcomer_waits
-    num_batches = round(num_rounds * ROUND_S / MIN_INTERVAL_S)
-    note = f"of {num_newcomers} honest newcomers, within the flood's {num_batches} batches"
+    note = f"of {num_newcomers} honest newcomers, within the flood's {num_rounds} batches"
     report.record("newcomers.used", len(waits), "guests", note=note)
     if waits:
-        note = "from a newcomer's first update until one is used; a round lasts two batches"
+        note = "from a newcomer's start until one of its updates is used"
         report.record("newcomers.wait.median", statistics.median(waits), "batches", note=note)
         report.record("newcomers.wait.longest", max(waits), "batches", note=note)
     report.record("flood.used", figures.num_flood_used, "updates", note="of the flood's keys, in all pools")

@@ -95,7 +95,7 @@ def read_statistics(node: NodeProcess) -> NodeStatistics:
 
 
 def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds: int) -> ProcessFigures:
-    """Train a budget of `num_rounds` for each guest."""
+    """Train a budget of `num_rounds` of a member for each guest. A guest's own rounds are set by time."""
     budget_tokens = num_guests * num_rounds * load_preset(preset).train.round_tokens
     sealers = [make_sealer(root / "founder"), make_sealer(root / "second")]
     founder, second = sealers
@@ -162,7 +162,7 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
 def measure_processes(report: Report) -> None:
     with tempfile.TemporaryDirectory(prefix="public-run-") as root:
         figures = run_with_killed_sealer(Path(root), "nano", num_guests=6, num_rounds=10)
-    note = "six guests of `nano` and the surviving one of two sealers, after a budget of 10 rounds per guest"
+    note = "six guests of `nano` and the surviving one of two sealers, after a budget of 60 members' rounds"
     report.at_most("digests", figures.num_digests, "digests", target=1, note=note)
     note = f"the longest time between two rounds of any guest; the median round took {figures.round_s:.1f} s"
     report.at_most("idle", figures.max_idle_rounds, "rounds", target=1, note=note)

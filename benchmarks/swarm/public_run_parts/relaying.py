@@ -1,4 +1,6 @@
-"""Measure the traffic and the lag of a public run of `10b` in the simulator, at 50 Mbit/s per node.
+"""Measure the traffic and the lag of a public run of `10b` in the simulator, with its default rounds.
+
+Guests have 50 Mbit/s, and sealers 100. The traffic includes the guests' own updates.
 
 The real nodes, poolers and submitters run on a toy model, which `tests.support.sim.public_swarm` scales. To keep the
 simulation short, nodes compare their records 20 times less often than by default. That delays the pools, and the
@@ -17,23 +19,18 @@ from typing import NamedTuple
 from unittest import mock
 
 from benchmarks.common.report import Report
+from spikemesh.swarm.codec import Selection
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import compute_interval_s
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.uploads import Uploads
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.hostile_guests import MISCONDUCTS, hold_connection, hold_permit, misbehave
-from tests.support.sim.public_swarm import (
-    NUM_COORDINATES,
-    NUM_SEALERS,
-    ROUND_S,
-    TOPK_FRACTION,
-    PublicSwarm,
-    scale_limits,
-)
+from tests.support.sim.public_swarm import NUM_SEALERS, ROUND_S, PublicSwarm, scale_limits
 
 GOSSIP_SLOWDOWN = 20
 MAX_DAILY_GB = 30.0
+MAX_ROUND_S = 20 * 60.0
+MIN_USED_SHARE = 0.95
 GB_PER_DAY = "GB per day"
 
 NUM_FLOODING_KEYS = 200
@@ -45,6 +42,8 @@ class Scenario:
     """What happens in a run.
 
     Attributes:
+        warm_up_rounds: The first rounds, which the traffic and the share of used updates leave out. In these, all keys
+            are new, updates are still small, and guests spend the allowance with which they start.
         seal_rounds: The rounds in which a sealer seals, as it does for a point of the validation curve.
         newcomer_round: The round at whose start a node joins with nothing.
         num_hostile: The number of further guests that stall, drip, lie or claim to be busy. If there are any, four keys
@@ -54,6 +53,7 @@ class Scenario:
 
     num_guests: int
     num_rounds: int
+    warm_up_rounds: int = 0
     seal_rounds: tuple[int, ...] = ()
     newcomer_round: int | None = None
     num_hostile: int = 0
@@ -76,7 +76,10 @@ class Outcome:
     median_lag_s: float
     worst_lag_s: float
     newcomer_s: float
-    delivered_share: float
+    used_share: float
+    """The updates in pools, as a share of one per guest and round."""
+    whole_share: float
+    """The share of the guests whose last update has all signs."""
     num_pools: int
     num_merged: float
     """The number of pools that a guest has merged, on average."""
@@ -104,6 +107,22 @@ def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node]) -> list[Traffic]:
     return traffic
 
 
+class Reading(NamedTuple):
+    """The totals so far: each node's traffic, the pools that a guest has merged on average, and the used updates."""
+
+    traffic: list[Traffic]
+    num_merged: float
+    num_used: int
+
+
+def take_reading(swarm: PublicSwarm, nodes: Sequence[Node]) -> Reading:
+    # Each guest's own sealer knows its credit first.
+    num_used = 0
+    for guest in swarm.guests:
+        num_used += max(sealer.ledger.records.count_credit(guest.node.id).num_updates for sealer in swarm.sealers)
+    return Reading(read_traffic(swarm, nodes), len(swarm.lags_s) / len(swarm.guests), num_used)
+
+
 async def attack(swarm: PublicSwarm, num_hostile: int) -> None:
     for number in range(num_hostile):
         await swarm.start_node(prepare=misbehave(MISCONDUCTS[number % len(MISCONDUCTS)]))
@@ -124,6 +143,8 @@ async def play(scenario: Scenario) -> Outcome:
         nodes = guests + swarm.sealers
         newcomer = None
         for number in range(scenario.num_rounds):
+            if number == scenario.warm_up_rounds:
+                first = take_reading(swarm, nodes)
             if number in scenario.seal_rounds:
                 swarm.spawn(swarm.seal_after_next_pool())
             if number == scenario.newcomer_round:
@@ -132,20 +153,26 @@ async def play(scenario: Scenario) -> Outcome:
 
         # The traffic is scaled to a day by the pools that it has delivered, and not by the time that has passed. Pools
         # that are still on their way would otherwise make it look smaller.
-        pools_per_day = 86_400 * NUM_SEALERS / compute_interval_s(NUM_COORDINATES, TOPK_FRACTION, NUM_SEALERS)
-        num_merged = len(swarm.lags_s) / len(guests)
-        to_daily_gb = pools_per_day / max(num_merged, 1e-9) / 1e9
-        daily = [Traffic(down * to_daily_gb, up * to_daily_gb) for down, up in read_traffic(swarm, nodes)]
-        num_submitted = sum(node.submitter.totals.num_submitted for node in guests)
+        last = take_reading(swarm, nodes)
+        pools_per_day = 86_400 * NUM_SEALERS / ROUND_S
+        to_daily_gb = pools_per_day / max(last.num_merged - first.num_merged, 1e-9) / 1e9
+        daily = [
+            Traffic((end.download - start.download) * to_daily_gb, (end.upload - start.upload) * to_daily_gb)
+            for start, end in zip(first.traffic, last.traffic, strict=True)
+        ]
+        num_rounds = scenario.num_rounds - scenario.warm_up_rounds
+        whole_bytes = Selection().count_bytes(guests[0].ledger.num_coordinates)
+        newest = [node.ledger.outbox.newest for node in guests]
         return Outcome(
             guests=daily[: len(guests)],
             sealers=daily[len(guests) :],
             median_lag_s=statistics.median(swarm.lags_s or [math.inf]),
             worst_lag_s=swarm.worst_lag_s,
             newcomer_s=newcomer.result() if newcomer is not None and newcomer.done() else math.inf,
-            delivered_share=len(swarm.received_updates) / num_submitted,
+            used_share=(last.num_used - first.num_used) / (len(guests) * num_rounds),
+            whole_share=sum(bool(record and record.body.delta_bytes == whole_bytes) for record in newest) / len(guests),
             num_pools=swarm.num_pools,
-            num_merged=num_merged,
+            num_merged=last.num_merged,
             num_snapshots=swarm.num_snapshots,
         )
 
@@ -171,15 +198,19 @@ def report_outcome(
         note = f"of {len(guests_gb)} guests"
         report.at_most(f"{name}.largest_{direction}", max(guests_gb), GB_PER_DAY, target=max_daily_gb, note=note)
         report.record(f"{name}.sealer_{direction}", max(sealers_gb), GB_PER_DAY, note="the largest of three")
-    note = "a sealer has downloaded them. The others have found no room, or are still on their way"
-    report.record(f"{name}.delivered_updates", outcome.delivered_share, "of the guests' updates", note=note)
+    note = "the updates in pools, as a share of one per guest and round"
+    target = None if max_daily_gb is None else MIN_USED_SHARE
+    report.at_least(f"{name}.used_updates", outcome.used_share, "share", target=target, note=note)
+    report.record(f"{name}.whole_updates", outcome.whole_share, "share", note="of the guests' last updates")
 
 
 def measure_relaying(report: Report) -> None:
-    few = simulate(Scenario(num_guests=50, num_rounds=5, seal_rounds=(2,)))
-    # Over so few rounds, the allowance with which a guest starts distorts its upload, so the traffic has no target.
+    report.at_most("round", ROUND_S, "s", target=MAX_ROUND_S, note="the default with three sealers")
+    few = simulate(Scenario(num_guests=50, num_rounds=11, warm_up_rounds=6, seal_rounds=(2, 9)))
     report_outcome(report, "guests50", few, max_daily_gb=None, max_lag_s=ROUND_S)
-    many = simulate(Scenario(num_guests=200, num_rounds=10, seal_rounds=(1, 3, 9), newcomer_round=6))
+    many = simulate(
+        Scenario(num_guests=200, num_rounds=16, warm_up_rounds=6, seal_rounds=(2, 5, 13), newcomer_round=10)
+    )
     report_outcome(report, "guests200", many, max_daily_gb=MAX_DAILY_GB, max_lag_s=ROUND_S)
     note = "2.8 GB of initial weights, 3.5 GB of chunks, and the pools of three rounds and of its own start"
     report.at_most("guests200.newcomer", many.newcomer_s, "s", target=3 * ROUND_S, note=note)
@@ -191,13 +222,11 @@ def measure_relaying(report: Report) -> None:
 
 
 def measure_no_relaying(report: Report) -> None:
-    """Play only one round, because the congested links make each further one take many minutes to simulate."""
-    outcome = simulate(Scenario(num_guests=200, num_rounds=1, has_relaying=False))
-    note = f"on average, of the {outcome.num_pools} pools of the first round"
+    """Play only two rounds, because the congested links make each further one take many minutes to simulate."""
+    outcome = simulate(Scenario(num_guests=200, num_rounds=2, has_relaying=False))
+    note = f"on average, of the {outcome.num_pools} pools of the first two rounds"
     report.record("guests200.merged", outcome.num_merged, "pools per guest", note=note)
     report.record("guests200.worst_lag", outcome.worst_lag_s, "s", note="when the simulation ends")
-    note = "a sealer has downloaded them"
-    report.record("guests200.delivered_updates", outcome.delivered_share, "of the guests' updates", note=note)
 
 
 def measure_bad_guests(report: Report) -> None:

@@ -35,7 +35,7 @@ class Plan:
     """What the organizer trains. `stories` has the three splits of the dataset, and `num_tokens` is the last budget."""
 
     preset: str
-    inner_steps: int
+    round_s: float
     num_tokens: int
     stories: Path
     has_faults: bool = True
@@ -94,7 +94,7 @@ class Rehearsal:
         world = self._world
         budget = round(FIRST_BUDGET_SHARE * self._plan.num_tokens)
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
-        model = f"--preset {self._plan.preset} --set train.inner_steps={self._plan.inner_steps}"
+        model = f"--preset {self._plan.preset} --set outer.round_s={self._plan.round_s}"
         run = f"--public {model} --tokens {budget} {data}"
         swarm = f"--workers {len(world.guests)} --sealers {len(world.sealers)} --tokens-per-s 1000"
         world.server.run(f"spikemesh plan {run} {swarm}")

@@ -24,10 +24,10 @@ def list_established(count: int, num_updates: int = 1) -> list[PoolEntry]:
     return [make_entry(key, 1, num_updates, is_established=True) for key in GUESTS[:count]]
 
 
-def estimate(own: bytes, previous: RecordSet, current: RecordSet, now: RecordSet, claims: int = 0) -> Participation:
+def estimate(own: bytes, previous: RecordSet, current: RecordSet, now: RecordSet) -> Participation:
     starts = [count_activity(previous), count_activity(current)]
     guests = classify_guests(now)
-    return estimate_participation(starts, count_activity(now), own, 0, guests=guests, num_training_guests=claims)
+    return estimate_participation(starts, count_activity(now), own, 0, guests=guests)
 
 
 def test_each_guest_is_one_worker_for_members_and_for_guests_until_it_is_banned() -> None:
@@ -57,12 +57,6 @@ def test_fast_worker_still_counts_the_guests_between_two_pools() -> None:
 def test_flood_of_new_keys_has_a_bounded_effect_on_a_member() -> None:
     now = apply(START, *(make_pool(FOUNDER, GUESTS, seq) for seq in range(1, 11)))
     assert estimate(ADA, START, START, now) == (1 + MIN_COUNTED_NEW_GUESTS, 0.0)
-
-
-def test_guest_believes_its_peers_only_in_its_first_round() -> None:
-    assert estimate(GUESTS[0], START, START, START, claims=199).num_workers == 200
-    pooled = apply(START, make_pool(FOUNDER, GUESTS[:1]))
-    assert estimate(GUESTS[0], START, pooled, pooled, claims=199).num_workers == 1
 
 
 def test_damaged_history_does_not_end_training(monkeypatch: pytest.MonkeyPatch) -> None:

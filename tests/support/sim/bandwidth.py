@@ -54,7 +54,7 @@ class LimitedNetwork:
     """The links of all nodes.
 
     Attributes:
-        bytes_per_s: The speed of each node's link, in each direction.
+        bytes_per_s: The default speed of a node's link, in each direction.
         blob_scale: Each byte of a blob stands for this many.
         manifest_bytes: What a message with a manifest is larger than it looks, because the real model has more chunks.
     """
@@ -100,7 +100,9 @@ class LimitedNetwork:
     def _share_links(self, changed: _Flow) -> None:
         """Give each flow an equal share of its more crowded link. What it leaves of the other link stays unused."""
         for flow in (*changed.sender.uploads, *changed.receiver.downloads):
-            bytes_per_s = self.bytes_per_s / max(len(flow.sender.uploads), len(flow.receiver.downloads))
+            upload_share = flow.sender.upload_bytes_per_s / len(flow.sender.uploads)
+            download_share = flow.receiver.download_bytes_per_s / len(flow.receiver.downloads)
+            bytes_per_s = min(upload_share, download_share)
             if bytes_per_s != flow.bytes_per_s:
                 _set_rate(flow, bytes_per_s)
 
@@ -171,6 +173,8 @@ class LimitedTransport:
         self.is_established: MemberCheck = assume_stranger
         unused: Any = SimpleNamespace(record_connection=lambda peer_id: None)
         self._pool: Any = ConnectionPool(LIMITS, unused, uplink=unused, dialer=unused)
+        self.upload_bytes_per_s = network.bytes_per_s
+        self.download_bytes_per_s = network.bytes_per_s
         self.uploads: dict[_Flow, None] = {}
         self.downloads: dict[_Flow, None] = {}
         self.sent_bytes: Any = Counter()

@@ -7,6 +7,7 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -15,10 +16,20 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, sign_record
+from spikemesh.swarm.codec import (
+    TOP_K,
+    QuantizedDelta,
+    Selection,
+    SignDelta,
+    encode_delta,
+    encode_signs,
+    select_groups,
+    sign_record,
+)
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.utils.coordinates import Vector
 from tests.support.deltas import select_top_k
 from tests.support.sim.fixtures import GENESIS, THETA0
@@ -31,6 +42,8 @@ STEP_SIZE = 1e-3
 SIGNAL = 0.4
 """The size of the true gradient in an honest update, relative to its noise. More would make guests look alike."""
 
+ALL_GROUPS = Selection()
+
 
 class QuadraticModel:
     """A model whose loss is the mean squared distance from a fixed optimum.
@@ -41,7 +54,7 @@ class QuadraticModel:
         num_gradients: How many gradients the sealers have computed.
     """
 
-    def __init__(self, theta0: npt.NDArray[np.float32] = THETA0, topk_fraction: float = 0.25) -> None:
+    def __init__(self, theta0: npt.NDArray[np.float32] = THETA0) -> None:
         self._optimum = theta0 + np.random.default_rng(0).choice(np.array([-1, 1], np.float32), len(theta0))
         self.is_available = True
         self.num_gradients = 0
@@ -49,8 +62,6 @@ class QuadraticModel:
             # The methods are looked up at each call, so that a test can replace them.
             compute_gradient=lambda theta: self.compute_gradient(theta),
             compare_losses=lambda before, after: (self._sample_losses(before), self._sample_losses(after)),
-            compute_weight=lambda num_workers: max(1, WEIGHT_ONE // num_workers),
-            topk_fraction=topk_fraction,
         )
 
     def compute_loss(self, theta: Vector) -> float:
@@ -65,21 +76,32 @@ class QuadraticModel:
         self.num_gradients += 1
         return theta[:] - self._optimum
 
-    def make_delta(self, theta: Vector, seed: int, signal: float = SIGNAL, fraction: float | None = None) -> bytes:
-        """Return an encoded update at the weights `theta` [A]. A `signal` of 0 gives noise, and a negative one harm."""
-        num_coordinates = len(self._optimum)
-        noise = np.random.default_rng(seed).standard_normal(num_coordinates, np.float32)
-        values = np.float32(STEP_SIZE) * (np.float32(signal) * np.sign(self._optimum - theta[:]) + noise)
-        indices = select_top_k(values, fraction or self.pooling.topk_fraction)
+    def make_changes(self, theta: Vector, seed: int, signal: float = SIGNAL) -> npt.NDArray[np.float32]:
+        """Return the changes of training at `theta` [A]. A `signal` of 0 is noise, and a negative one harm."""
+        noise = np.random.default_rng(seed).standard_normal(len(self._optimum), np.float32)
+        return np.float32(STEP_SIZE) * (np.float32(signal) * np.sign(self._optimum - theta[:]) + noise)
+
+    def make_delta(self, theta: Vector, seed: int, signal: float = SIGNAL) -> bytes:
+        """Return such changes as the encoded delta of a member."""
+        values = self.make_changes(theta, seed, signal)
+        indices = select_top_k(values, 0.25)
         exponent = GENESIS.fixed_point_exponent
-        return encode_delta(QuantizedDelta.from_values(values[indices], indices, num_coordinates, TOP_K, exponent))
+        return encode_delta(QuantizedDelta.from_values(values[indices], indices, len(values), TOP_K, exponent))
+
+    def make_signs(self, theta: Vector, seed: int, signal: float = SIGNAL, selection: Selection = ALL_GROUPS) -> bytes:
+        """Return such changes as the encoded delta of a guest."""
+        return to_signs(self.make_changes(theta, seed, signal), selection)
+
+
+def to_signs(changes: npt.NDArray[np.float32], selection: Selection = ALL_GROUPS) -> bytes:
+    return bytes(encode_signs([SignDelta.from_values(changes, selection)], len(changes)))
 
 
 class SimulatedGuest:
     """Hands updates of a `QuadraticModel` to a node's submitter, as a guest's training does.
 
     Attributes:
-        signal: See `QuadraticModel.make_delta`.
+        signal: See `QuadraticModel.make_changes`.
     """
 
     def __init__(self, node: Node, model: QuadraticModel, *, signal: float = SIGNAL) -> None:
@@ -96,10 +118,12 @@ class SimulatedGuest:
         """End a round, and return its update without waiting for a sealer. `fields` replace those of the update."""
         node = self.node
         ledger = node.ledger
+        assert ledger.outbox.unsent is None
         newest = ledger.outbox.newest
         seq = 1 if newest is None else newest.body.seq + 1
         seed = int.from_bytes(blake3(node.id + seq.to_bytes(8)).digest(8))
-        delta = self._model.make_delta(ledger.materialize(ledger.replica.accumulator), seed, self.signal)
+        selection = select_groups(ledger.num_coordinates, node.submitter.max_bytes, seq)
+        delta = self._model.make_signs(ledger.materialize(ledger.replica.accumulator), seed, self.signal, selection)
         update = Update(
             run_id=ledger.run_id,
             signer=node.id,
@@ -116,10 +140,16 @@ class SimulatedGuest:
         await node.submitter.add(record, delta)
         return record
 
-    async def train(self, round_s: float, num_rounds: int | None = None) -> None:
-        """Submit an update after each `round_s`, for `num_rounds` or until canceled."""
+    async def train(self, num_rounds: float = math.inf) -> None:
+        """Submit an update whenever one is due, for `num_rounds` or until canceled."""
+        node = self.node
+        submitter = node.submitter
+        submitter.set_training(True)
         num_completed = 0
-        while num_rounds is None or num_completed < num_rounds:
-            await self.node.clock.sleep(round_s)
+        while num_completed < num_rounds:
+            poll_s = get_round_s(node.ledger.records) / 32
+            while submitter.remaining_s > poll_s:
+                await node.clock.sleep(poll_s)
             await self.submit()
             num_completed += 1
+        submitter.set_training(False)

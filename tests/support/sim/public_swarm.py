@@ -26,11 +26,11 @@ from msgspec.structs import replace
 
 from spikemesh.run.bootstrap import Contact, fetch_weights_from_peers
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
-from spikemesh.swarm.crdt import BlobRef, Manifest, Update
+from spikemesh.swarm.crdt import BlobRef, Manifest
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.guest_queue import GuestQueue
+from spikemesh.swarm.pooling.limits import compute_default_round_s
 from spikemesh.swarm.sync import multipart
 from spikemesh.swarm.sync.catch_up import CatchUp
 from spikemesh.swarm.sync.downloader import Source
@@ -45,19 +45,21 @@ from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGu
 
 SCALE = 8192
 NUM_PARAMETERS = 689_178_380
-TOPK_FRACTION = 1 / 64
-ROUND_S = 1012.0
 CHUNK_BYTES = 336_000
 LINK_BYTES_PER_S = 50e6 / 8
+SEALER_BYTES_PER_S = 100e6 / 8
 NUM_SEALERS = 3
+ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
 MERGE_S = 20.0
 """How long a node takes to merge a pool or to adopt a manifest. It announces neither before that."""
+CLOSE_S = 240.0
+"""How long a sealer takes to screen a batch and to compute its pool."""
 
 LAG_POLL_S = 5.0
 
 SCALED_CONSTANTS = (
     *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
-    *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "DOWNLOAD_BYTES_PER_DAY", "PATIENCE_BYTES_PER_S"),
+    *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S"),
     *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
 )
 SCALED_PACKAGES = ("spikemesh.swarm.sync", "spikemesh.swarm.roles", "spikemesh.swarm.pooling", "spikemesh.swarm.node")
@@ -67,6 +69,7 @@ THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
 INITIAL_WEIGHTS = THETA0.tobytes()
 GENESIS = replace(
     PUBLIC_GENESIS,
+    round_s=ROUND_S,
     tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
     init_hash=blake3(INITIAL_WEIGHTS).digest(),
     init_bytes=len(INITIAL_WEIGHTS),
@@ -99,7 +102,7 @@ def scale_limits() -> Iterator[None]:
 
 
 async def offload_slowly(work: Callable[..., Any], /, *args: Any) -> Any:
-    """Run blocking work in the event loop, and let the merges among it take virtual time."""
+    """Run blocking work in the event loop, and let merges and screening take virtual time."""
     name = getattr(work, "__name__", "")
     if name == "_insert_within_budget" and args[0]:
         blobs = work.__self__._ledger.store.blobs  # type: ignore[attr-defined]
@@ -108,6 +111,8 @@ async def offload_slowly(work: Callable[..., Any], /, *args: Any) -> Any:
         await asyncio.sleep(MERGE_S)
     elif name in ("adopt", "_publish"):
         await asyncio.sleep(MERGE_S)
+    elif name == "close":
+        await asyncio.sleep(CLOSE_S)
     return work(*args)
 
 
@@ -131,7 +136,6 @@ class PublicSwarm:
     Attributes:
         guests: The honest guests that have caught up, and train.
         lags_s: For each pool and each of these guests, the time from the pool's signing until the guest has merged it.
-        received_updates: The hashes of the guests' deltas that a sealer has downloaded.
         num_snapshots: How often a node has downloaded the chunks.
     """
 
@@ -144,10 +148,9 @@ class PublicSwarm:
         self.sealers: list[Node] = []
         self.guests: list[SimulatedGuest] = []
         self.lags_s: list[float] = []
-        self.received_updates = set[bytes]()
         self.num_snapshots = 0
         self._gossip = gossip
-        self._model = QuadraticModel(THETA0, TOPK_FRACTION)
+        self._model = QuadraticModel(THETA0)
         stand_ins = (self.rng.randbytes(CHUNK_BYTES // SCALE) for _ in range(num_chunks))
         self._stand_ins = {blake3(data).digest(): data for data in stand_ins}
         self._tasks: list[asyncio.Task[Any]] = []
@@ -161,6 +164,7 @@ class PublicSwarm:
         admin = self.sealers[0].admin
         assert admin is not None
         for sealer in self.sealers[1:]:
+            await asyncio.sleep(self.rng.uniform(0, ROUND_S))  # A sealer's rounds begin when it is named.
             await admin.apply(AddSealer(sealer.id))
         await asyncio.sleep(5 * self._gossip.period_s)
         self.spawn(self._watch_lags())
@@ -191,6 +195,9 @@ class PublicSwarm:
         rng = random.Random(self.rng.random())
         contacts = tuple(sealer.transport.address for sealer in self.sealers[:1])
         transport = LimitedTransport(self.network, peer_id(index))
+        if index < NUM_SEALERS:
+            transport.upload_bytes_per_s = SEALER_BYTES_PER_S
+            transport.download_bytes_per_s = SEALER_BYTES_PER_S
         handler = DeferredHandler()
         transport.is_member = handler.is_member
         transport.is_established = handler.is_established
@@ -218,23 +225,12 @@ class PublicSwarm:
         # The sealers are the only members. Asking the ledger instead would take a third of the simulation's time.
         node.peers.is_member = set(map(peer_id, range(NUM_SEALERS))).__contains__  # type: ignore[assignment, method-assign]
         self._use_stand_ins(node, blobs)
-        if node.pooler is not None:
-            self._count_received_updates(node.pooler.queue)
         if prepare is not None:
             prepare(node)
         handler.bind(node.handler, node.peers)
         self.spawn(node.run())
         await node.bootstrap(contacts)
         return node
-
-    def _count_received_updates(self, queue: GuestQueue) -> None:
-        download = queue._download
-
-        async def download_and_count(update: Update, source: Source) -> None:
-            await download(update, source)
-            self.received_updates.add(update.delta_hash)
-
-        queue._download = download_and_count  # type: ignore[method-assign]
 
     def _use_stand_ins(self, node: Node, blobs: _Blobs) -> None:
         catch_up = node.catch_up
@@ -276,16 +272,10 @@ class PublicSwarm:
         catch_up._download_chunks = download_chunks  # type: ignore[method-assign]
 
     async def add_guests(self, count: int) -> None:
-        """Start guests that have the initial weights. Their rounds end at random times."""
-
-        async def train(guest: SimulatedGuest) -> None:
-            await asyncio.sleep(self.rng.uniform(0, ROUND_S))
-            await guest.submit()
-            await guest.train(ROUND_S)
-
+        """Start guests that have the initial weights."""
         for _ in range(count):
             self.guests.append(SimulatedGuest(await self.start_node(), self._model))
-            self.spawn(train(self.guests[-1]))
+            self.spawn(self.guests[-1].train())
 
     async def time_newcomer(self) -> float:
         """Start a node with nothing, and return the seconds until it has all pools that the first sealer has."""

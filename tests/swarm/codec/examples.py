@@ -80,6 +80,7 @@ GENESIS = Genesis(
     is_public=True,
     budget_tokens=25_000_000_000,
     round_tokens=20_480,
+    round_s=300.0,
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
     train={"lr": 0.001},
     outer={},
@@ -207,8 +208,9 @@ MESSAGES: tuple[Message, ...] = (
     BlobPart(data=b"part", total_bytes=350),
     GetPartHashes(hash=b"\x02" * 32),
     PartHashes(total_bytes=350, hashes=(b"\x02" * 32,)),
+    Submission(),
     Submission(record=UPDATE.wire),
-    Receipt(seq=3, state="queued", retry_s=1.5, outcomes=(Outcome(1, None), Outcome(2, Rejection.COPY))),
+    Receipt(state="queued", due_s=1.5, max_bytes=1 << 20, outcomes=(Outcome(1, None), Outcome(2, Rejection.COPY))),
     Refusal(reason="busy", text="try again"),
 )
 """One small message of each type."""

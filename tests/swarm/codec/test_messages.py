@@ -223,6 +223,6 @@ def test_extra_ticket_elements_are_refused() -> None:
 
 @given(st.text().filter(lambda text: text not in set(Rejection)))
 def test_receipt_cannot_carry_the_sealers_own_text(reason: str) -> None:
-    sent = Receipt(seq=3, state="queued", retry_s=1.0, outcomes=(Outcome(1, reason), Outcome(2, None)))
+    sent = Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(Outcome(1, reason), Outcome(2, None)))
     with pytest.raises(InvalidData):
         decode_message(encode_message(sent))

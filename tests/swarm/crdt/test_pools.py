@@ -94,11 +94,10 @@ def test_sealer_cannot_use_up_the_numbers_of_a_member_by_listing_it(steps: tuple
     assert records.find_max_seq(BO) == records.get_latest(BO).seq == 1
 
 
-def test_pool_needs_a_public_run_and_must_not_claim_more_tokens_than_its_rounds_have() -> None:
+def test_pool_needs_a_public_run_and_may_claim_more_tokens_than_a_members_round() -> None:
     assert not RecordSet.initial(GENESIS, RUN_ID).accepts(make_pool(FOUNDER, [GUS]))
     records = RecordSet.initial(replace(GENESIS, is_public=True, budget_tokens=100, round_tokens=10), RUN_ID)
-    assert records.accepts(make_pool(FOUNDER, [make_entry(GUS, 1, 2, num_tokens=20)]))
-    assert not records.accepts(make_pool(FOUNDER, [make_entry(GUS, 1, 2, num_tokens=21), HAL]))
+    assert records.accepts(make_pool(FOUNDER, [make_entry(GUS, num_tokens=21), HAL]))
 
 
 def test_flood_of_keys_keeps_the_tallies_small_and_the_regular_guests_credit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,7 +35,7 @@ from spikemesh.utils.files.scratch import Blob
 from tests.support.deltas import decode_delta, to_fixed_point
 from tests.support.sealing import get_visible
 from tests.support.sim.disk import MemoryBucket
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
+from tests.support.sim.fixtures import GENESIS, INVITE, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from tests.support.sim.forgery import Forgery
 from tests.support.sim.guests import SIGNAL, QuadraticModel
 from tests.swarm.hostile.attacks import agree_with
@@ -96,7 +96,9 @@ class Run:
 
     def sign(self, signer: int, seq: int = 1, signal: float = SIGNAL, **fields: Any) -> Record:
         """Sign an update, which is harmful if `signal` is negative. `fields` are passed to `make_update`."""
-        defaults = {"delta": self.model.make_delta(THETA0, next(self._seeds), signal), "weight": WEIGHT}
+        is_guest = self.cluster.genesis.is_public and fields.get("invite", INVITE) is None and "pool" not in fields
+        make_delta = self.model.make_signs if is_guest else self.model.make_delta
+        defaults = {"delta": make_delta(THETA0, next(self._seeds), signal), "weight": WEIGHT}
         record, delta = make_update(signer, seq, run_id=self.cluster.run_id, **defaults | fields)
         self.deltas[record.body.delta_hash] = delta
         return record
@@ -217,7 +219,7 @@ class Attacker:
             receipts = await asyncio.gather(*(self.submit(record, sealer) for record in first_open.values()))
             for record, receipt in zip(first_open.values(), receipts, strict=True):
                 if receipt is not None and receipt.state == "judged":
-                    outcomes[record] = {outcome.seq: outcome.rejection for outcome in receipt.outcomes}[receipt.seq]
+                    outcomes[record] = {outcome.seq: outcome.rejection for outcome in receipt.outcomes}[record.body.seq]
             await self._run.cluster.clock.sleep(1)
         raise AssertionError(f"{len(records) - len(outcomes)} submissions were not judged")
 

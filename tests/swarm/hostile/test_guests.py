@@ -8,18 +8,16 @@ from typing import Any
 
 import pytest
 
-from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.codec import Rejection, Submission
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
-from spikemesh.swarm.pooling.limits import MAX_ESTABLISHED_UPDATES, MAX_NEW_KEYS
-from spikemesh.swarm.roles import pooler
+from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
+from spikemesh.swarm.roles.schedule import get_max_update_tokens
 from tests.support.sealing import get_visible
 from tests.support.sim.fixtures import THETA0, describe_pool, peer_id
-from tests.support.sim.guests import SimulatedGuest
+from tests.support.sim.guests import SimulatedGuest, to_signs
 from tests.swarm.hostile.runs import FIRST_KEY, Attacker, Run, run_scenario
-from tests.swarm.node.cluster import ROUND_TOKENS
 
 GUEST = 20
-ROUND_S = 6.0
 
 
 def run_public(scenario: Callable[[Run], Awaitable[None]], *, has_budget: bool = False) -> None:
@@ -48,16 +46,18 @@ def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user() -> None:
         cases: list[tuple[dict[str, Any], Rejection | None]] = [
             ({}, Rejection.BANNED),
             ({"delta": b"not a delta"}, Rejection.INVALID),
-            ({"delta": run.model.make_delta(THETA0, 900, fraction=0.26)}, Rejection.INVALID),
-            ({"num_tokens": ROUND_TOKENS + 1}, Rejection.INVALID),
-            (describe_pool([peer_id(GUEST)]), Rejection.INVALID),
-            ({"delta": next(iter(run.deltas.values()))}, Rejection.COPY),
-            ({"delta": run.model.make_delta(THETA0, 901, fraction=0.01)}, Rejection.EMPTY),
+            ({"delta": run.model.make_delta(THETA0, 900)}, Rejection.INVALID),
+            ({"delta": run.model.make_signs(THETA0, 902), **describe_pool([peer_id(GUEST)])}, Rejection.INVALID),
+            ({"delta": run.model.make_signs(THETA0, 903)}, Rejection.COPY),
+            ({"delta": to_signs(0 * THETA0)}, Rejection.EMPTY),
             ({"signal": -1}, Rejection.LOW_REPUTATION),
             ({"rollback_id": 7}, Rejection.ROLLED_BACK),
         ]
         # This one comes first, because many bad new keys would spoil the reputation that all new keys share.
-        assert await attacker.wait_for_outcomes([attacker.sign(50, num_tokens=ROUND_TOKENS)]) == [None]
+        max_tokens = get_max_update_tokens(run.admin.ledger.records)
+        boastful = attacker.sign(50, delta=run.model.make_signs(THETA0, 903), num_tokens=2 * max_tokens)
+        assert await attacker.wait_for_outcomes([boastful]) == [None]
+        assert run.list_pools()[0].num_tokens == max_tokens
         records = [attacker.sign(key, **fields) for key, (fields, _) in enumerate(cases)]
         assert await attacker.wait_for_outcomes(records) == [rejection for _, rejection in cases]
         assert run.count_pooled() == 1
@@ -160,26 +160,43 @@ def test_withheld_deltas_do_not_lock_a_new_guest_out() -> None:
     run_public(scenario)
 
 
-def test_batch_takes_a_bounded_number_of_updates_from_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pooler, "compute_interval_s", lambda *_: 10_000.0)
-
+def test_key_that_ignores_its_due_time_gets_one_update_into_each_pool() -> None:
     async def scenario(run: Run) -> None:
+        attacker = Attacker(run, None)
+        seq = 1
+        while len(run.list_pools()) < 6:
+            receipt = await attacker.submit(attacker.sign(0, seq))
+            seq += receipt.state != "later"
+            await run.cluster.clock.sleep(0.1)
+        assert run.admin.context.is_established(peer_id(FIRST_KEY))
+        assert run.count_pooled() == 6 and run.admin.pooler.queue.num_updates <= 1
+
+    run_public(scenario)
+
+
+@pytest.mark.long
+def test_check_ins_take_no_more_places_than_a_batch_has_and_do_not_lock_a_new_guest_out() -> None:
+    async def scenario(run: Run) -> None:
+        attacker = Attacker(run, None)
+
+        async def check_in_all() -> list[str]:
+            check_ins = (attacker.send(key, run.admin, Submission()) for key in range(MAX_NEW_KEYS + 4))
+            return [receipt.state for receipt in await asyncio.gather(*check_ins)]
+
+        assert (await check_in_all()).count("ready") == MAX_NEW_KEYS
         guest = await start_guest(run)
-        await guest.train(ROUND_S, 3)
-        while not run.admin.context.is_established(guest.node.id):
-            assert run.admin.pooler.queue.num_updates == 1
-            assert await run.admin.pooler.close_batch()
-            await guest.submit()
-            await run.cluster.clock.sleep(pooler.MAX_RETRY_S + ROUND_S)
-        await guest.train(ROUND_S, MAX_ESTABLISHED_UPDATES + 3)
-        assert run.admin.pooler.queue.num_updates == MAX_ESTABLISHED_UPDATES
+        training = asyncio.ensure_future(guest.train(1))
+        for _ in range(40):
+            await check_in_all()
+            await run.cluster.clock.sleep(0.25)
+        assert training.done() and guest.num_used == 1
 
     run_public(scenario)
 
 
 @pytest.mark.parametrize("action", ["ban", "rollback", "retraction"])
 @pytest.mark.parametrize("is_closing", [False, True], ids=["queued", "closing"])
-def test_moderation_drops_waiting_work(action: str, is_closing: bool) -> None:
+def test_moderation_drops_waiting_work_and_clears_the_momentum(action: str, is_closing: bool) -> None:
     """The decision arrives while the update waits in the queue, or while its pool is being computed."""
 
     async def scenario(run: Run) -> None:
@@ -187,7 +204,7 @@ def test_moderation_drops_waiting_work(action: str, is_closing: bool) -> None:
         sealer = run.admin
         await attacker.wait_for_outcomes([attacker.sign(1)])
         aggregator = sealer.pooler._screening.aggregator
-        assert aggregator.remainder is not None
+        assert aggregator.state is not None
         first_id = next(iter(sealer.ledger.records)).id
         decision = {
             "ban": BanKey(peer_id(FIRST_KEY)),
@@ -210,9 +227,9 @@ def test_moderation_drops_waiting_work(action: str, is_closing: bool) -> None:
             await run.cluster.wait_until(lambda: bool(sealer.pooler.queue.waiting), timeout_s=10)
             await sealer.admin.apply(decision[action])
             await run.cluster.clock.sleep(0.01)
-            assert aggregator.remainder is None
+            assert aggregator.state is None
 
-        # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
+        # A retraction is not about this guest, whose update is lost only if it was mixed with the old momentum.
         expected = {
             "ban": Rejection.BANNED,
             "rollback": Rejection.ROLLED_BACK,
@@ -220,6 +237,6 @@ def test_moderation_drops_waiting_work(action: str, is_closing: bool) -> None:
         }[action]
         assert await attacker.wait_for_outcomes([record]) == [expected]
         assert run.count_pooled(record.body.signer) == (expected is None)
-        assert (aggregator.remainder is None) == (expected is not None)
+        assert (aggregator.state is None) == (expected is not None)
 
     run_public(scenario)

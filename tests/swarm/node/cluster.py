@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
@@ -23,7 +24,7 @@ from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
 from spikemesh.swarm.ledger.store_protocol import NodeStorage
@@ -34,9 +35,11 @@ from tests.support.deltas import select_top_k
 from tests.support.sim import VirtualClock, run_in_virtual_time
 from tests.support.sim.disk import MemoryStore
 from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
+from tests.support.sim.guests import to_signs
 from tests.swarm.transport.memory import Link, MemoryNetwork, MemoryTransport
 
-ROUND_TOKENS = 6
+STEP_TOKENS = 2
+ROUND_TOKENS = 3 * STEP_TOKENS
 """The number of tokens in a round of a `NumpyTrainer` with its default number of steps."""
 
 USER_PAUSE = Notice.warning(Code.PAUSED_ON_REQUEST, "training is paused")
@@ -86,6 +89,7 @@ class Cluster:
         invite: Identity | None = INVITE,
         has_admin_key: bool | None = None,
         offload: Offload = run_inline,
+        clock: VirtualClock | None = None,
         **options: Any,
     ) -> Node:
         """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first.
@@ -101,7 +105,7 @@ class Cluster:
             identity=make_identity(number),
             ledger=Ledger(store, self.genesis, self.run_id, THETA0, budget_bytes),
             transport=transport,
-            clock=self.clock,
+            clock=clock or self.clock,
             rng=random.Random(number),
             offload=offload,
             invite=invite,
@@ -178,7 +182,7 @@ class NumpyTrainer(LocalModel):
         noise = np.random.default_rng([self.seed, self.step]).standard_normal(NUM_COORDINATES)
         self.live = self.live + noise.astype(np.float32) * np.float32(0.01)
         self.step += 1
-        return StepReport(loss=1.0 / self.step, num_tokens=2, metrics={"spike_rate": 0.1})
+        return StepReport(loss=1.0 / self.step, num_tokens=STEP_TOKENS, metrics={"spike_rate": 0.1})
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         return RoundSummary()
@@ -222,8 +226,16 @@ class FakeOuterOptimizer:
         self._trainer.live = theta[:]
         self._trainer.base = theta[:]
 
-    def compute_update(self, num_workers: int, staleness: float, **_: object) -> RoundResult:
-        return self._trainer.compute_update(num_workers, staleness)
+    def compute_update(self, num_workers: int, staleness: float, *, num_tokens: int, **_: object) -> RoundResult:
+        result = self._trainer.compute_update(num_workers, staleness)
+        return dataclasses.replace(result, num_tokens=max(result.num_tokens, num_tokens))
+
+    def compute_guest_update(self, num_workers: int, *, num_tokens: int, **_: object) -> RoundResult:
+        trainer = self._trainer
+        trainer.updates.append((num_workers, 0.0))
+        delta = to_signs(trainer.live - trainer.base)
+        trainer.live = trainer.base.copy()
+        return RoundResult(delta=delta, weight=WEIGHT_ONE, num_tokens=num_tokens)
 
     def check_loss(self, result: RoundResult, evaluate: object) -> None:
         return None
@@ -254,11 +266,12 @@ def make_virtual_volunteer(
     num_rounds: int | None = None,
     *,
     spend_round: Callable[[], Awaitable[None]] | None = None,
+    step_s: float = 0.0,
     get_pause_reason: Callable[[], Notice | None] = lambda: None,
 ) -> Worker:
     """Return a volunteer whose loop uses the real step hook, but runs in the node's event loop instead of a thread.
 
-    Steps take no time. Instead, the loop awaits `spend_round` before the first step of each round. The volunteer trains
+    Each step takes `step_s`, and the loop awaits `spend_round` before the first step of a round. The volunteer trains
     until the run's budget is spent or, with `num_rounds`, until its key has completed that many rounds.
     """
 
@@ -277,6 +290,9 @@ def make_virtual_volunteer(
                 hook.sync()
                 await wait_for_jobs(hook)
             if not hook.is_done:
+                volunteer.rounds.guest.start_step()
+                if step_s:
+                    await asyncio.sleep(step_s)
                 hook.after_step(trainer.train_step(hook.progress))
                 await wait_for_jobs(hook)
 

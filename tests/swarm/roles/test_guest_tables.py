@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import get_args
 
 from msgspec.structs import replace
 
-from spikemesh.run.monitor.pooling import REASONS
+from spikemesh.run.monitor.pooling import OBSTACLES, REASONS
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
 from spikemesh.swarm.roles.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, GuestLog
 from spikemesh.swarm.roles.guest_places import NewKeyPlaces
+from spikemesh.swarm.roles.submitter import Obstacle
 from tests.support.sim.fixtures import make_update
 
 KEYS = [number.to_bytes(32) for number in range(600)]
@@ -43,4 +45,5 @@ def test_flood_does_not_displace_an_established_guest_or_a_persistent_offender()
 
 
 def test_each_rejection_has_words() -> None:
-    assert REASONS.keys() == {*Rejection, "not delivered"}
+    assert REASONS.keys() == set(Rejection)
+    assert OBSTACLES.keys() == set(get_args(Obstacle))

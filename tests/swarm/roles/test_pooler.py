@@ -1,37 +1,37 @@
-"""Guests train without waiting, spread over the sealers and outlive them. Sealers publish pools at their own pace."""
+"""Guests spread over the sealers and outlive them. Sealers publish pools at their own pace."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from spikemesh.notices import Code
-from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
-from spikemesh.run.monitor.pooling import QUIET_UNREACHABLE_S
-from spikemesh.swarm.codec import Rejection
+from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_INTERVAL_S
-from spikemesh.swarm.roles import pooler
-from spikemesh.swarm.roles.guest_queue import MAX_DOWNLOADS_PER_KEY
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_ROUND_S
+from spikemesh.swarm.roles import guest_queue
+from spikemesh.swarm.roles.guest_queue import MAX_ESTABLISHED_ATTEMPTS
 from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
-from spikemesh.swarm.roles.submitter import rank_sealers
-from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
+from spikemesh.swarm.roles.submitter import MAX_POLL_S, rank_sealers
+from tests.support.sim import VirtualClock
 from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
-from tests.swarm.node.mesh import ROUND_S, Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh, run_in_mesh
+
+ROUND_S = MIN_ROUND_S
+"""The default for so small a model."""
 
 SEALERS = (peer_id(0), peer_id(1))
 GUEST = next(number for number in range(10, 99) if rank_sealers(SEALERS, peer_id(number))[0] == peer_id(0))
@@ -76,8 +76,9 @@ def test_guests_spread_over_the_sealers_and_are_credited() -> None:
         await add_second_sealer(mesh, model)
         loss_before = model.compute_loss(first.ledger.theta0)
         guests = [await join_guest(mesh, model, number) for number in range(10, 14)]
-        await asyncio.gather(*(guest.train(ROUND_S, 5) for guest in guests))
+        await asyncio.gather(*(guest.train(5) for guest in guests))
         await mesh.wait_until(lambda: all(guest.num_used == 5 for guest in guests), timeout_s=60)
+        await mesh.clock.sleep(ROUND_S)
         await mesh.settle()
 
         assert model.compute_loss(first.ledger.materialize(first.ledger.replica.accumulator)) < loss_before
@@ -124,9 +125,42 @@ def test_batches_close_by_time_and_an_empty_one_costs_nothing(closing_s: float) 
         guest = await join_guest(mesh, model)
         await mesh.clock.sleep(20)
         assert not starts_s
-        await guest.train(0.7, 20 + 6 * round(closing_s))
+        await guest.train(8)
         gaps_s = [later - earlier for earlier, later in pairwise(starts_s)]
-        assert len(gaps_s) >= 2 and min(gaps_s) >= max(MIN_INTERVAL_S, closing_s / CLOSING_SHARE) - 1e-6
+        assert gaps_s[-4:] == pytest.approx([max(ROUND_S, closing_s / CLOSING_SHARE)] * 4)
+
+    run_public(scenario)
+
+
+class SuspendedClock(VirtualClock):
+    """Its `boottime_s` jumps ahead when a test adds to `suspended_s`, while its other clocks stand still."""
+
+    suspended_s = 0.0
+
+    def boottime_s(self) -> float:
+        return self.monotonic_s() + self.suspended_s
+
+
+@pytest.mark.parametrize("is_closing", [False, True], ids=["waiting", "closing"])
+def test_suspended_sealer_goes_on_with_rounds_of_the_usual_length(is_closing: bool) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        clock = SuspendedClock()
+        sealer = await mesh.join(0, pooling=model.pooling, clock=clock)
+        guest = await join_guest(mesh, model)
+        await guest.train(3)
+        compute_gradient = model.compute_gradient
+
+        def suspend_and_compute(theta: Any) -> Any:
+            clock.suspended_s = 8 * 3600.0
+            return compute_gradient(theta)
+
+        model.compute_gradient = suspend_and_compute
+        if not is_closing:
+            clock.suspended_s = 8 * 3600.0
+        await asyncio.wait_for(guest.train(5), 7 * ROUND_S)
+        await mesh.clock.sleep(2 * ROUND_S)
+        assert guest.num_used == 8
+        assert min(b.time_s - a.time_s for a, b in pairwise(list_pools(sealer))) >= ROUND_S
 
     run_public(scenario)
 
@@ -142,7 +176,7 @@ def test_guest_moves_to_the_second_sealer_and_back(trouble: str) -> None:
         guest = await join_guest(mesh, model)
         if trouble == "offline":
             await mesh.stop(0)
-        await guest.train(2 * ROUND_S, 8)
+        await guest.train(8)
         assert guest.num_used >= 4
         assert {pool.signer for pool in list_pools(second)} == {second.id}
         if trouble == "no data":
@@ -153,23 +187,11 @@ def test_guest_moves_to_the_second_sealer_and_back(trouble: str) -> None:
             if trouble == "no model":
                 await mesh.stop(0)
             first = await mesh.join(0, pooling=first_model.pooling)
-        await guest.train(2 * ROUND_S, round(OUTAGE_RETRY_S / ROUND_S))
+        await guest.train(round(OUTAGE_RETRY_S / ROUND_S) + 4)
         assert list_pools(second)[-1].signer == first.id
         assert Code.POOLING_PAUSED not in find_codes(first)
 
     run_public(scenario)
-
-
-def test_guest_cannot_set_buffers() -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        node = await mesh.join(GUEST, invite=None)
-        delta = make_delta_with(make_buffers(var=8).encode(), 0)
-        await node.submitter.add(*make_update(GUEST, 1, delta=delta, invite=None, run_id=mesh.run_id))
-        await mesh.clock.sleep(ROUND_S)
-        assert node.submitter.totals.last_reason == Rejection.INVALID and not list_pools(sealer)
-
-    run_public(scenario, replace(BUFFER_GENESIS, is_public=True))
 
 
 def test_batch_outlasts_a_short_outage() -> None:
@@ -185,57 +207,61 @@ def test_batch_outlasts_a_short_outage() -> None:
     run_public(scenario)
 
 
-def test_guest_trains_on_without_a_sealer_and_resumes_after_a_restart(tmp_path: Path) -> None:
+def test_unsent_update_survives_a_restart() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
-        node = await mesh.join(GUEST, invite=None)
+        guest = await join_guest(mesh, model)
         await mesh.stop(0)
-        num_rounds = round(3 * QUIET_UNREACHABLE_S / ROUND_S)
-        worker, trainer = mesh.make_worker(GUEST, tmp_path, num_rounds)
-        await asyncio.wait_for(worker.run(), num_rounds * ROUND_S + 0.1)
-        assert Code.NO_SEALER_FOR_GUEST in find_codes(node)
-        await mesh.clock.sleep(ROUND_S)
-        assert [record.body.seq for record in node.ledger.outbox.unsent] == [num_rounds]
-        assert len(list(node.ledger.store.blobs.hashes())) <= 3, "the deltas of replaced updates are deleted"
-
+        record = await guest.submit()
         await mesh.stop(GUEST)
-        node = await mesh.join(GUEST, invite=None)
-        sealer = await mesh.join(0, pooling=model.pooling)
-        await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=60)
-        await mesh.wait_until(lambda: node.id in sealer.pooler.guests, timeout_s=10)
-        assert sealer.pooler.guests[node.id].seq == num_rounds
-        assert Code.NO_SEALER_FOR_GUEST not in find_codes(node)
-
-        # Whether or not a pool lists that update, the next one follows it, and starts from its optimizer state.
-        await mesh.stop(0)
-        await mesh.stop(GUEST)
-        node = await mesh.join(GUEST, invite=None)
-        worker, resumed = mesh.make_worker(GUEST, tmp_path, num_rounds + 1)
-        await worker.run()
-        newest = node.ledger.outbox.newest.body
-        assert (newest.seq, newest.round) == (num_rounds + 1, num_rounds + 1)
-        assert resumed.step == trainer.step + trainer.inner_steps
+        guest = await join_guest(mesh, model)
+        await mesh.join(0, pooling=model.pooling)
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=60)
+        assert not guest.node.ledger.store.blobs.has(record.body.delta_hash)
 
     run_public(scenario)
 
 
-def test_newer_update_does_not_replace_one_that_is_being_downloaded() -> None:
+def test_update_that_misses_its_batch_joins_the_next_and_later_ones_start_earlier() -> None:
+    round_s = 16.0
+
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
+        sealer = await mesh.join(0, pooling=model.pooling)
         guest = await join_guest(mesh, model)
         serve = guest.node.handler
 
         async def serve_slowly(key: bytes, request: bytes) -> bytes:
-            await mesh.clock.sleep(5)
+            await mesh.clock.sleep(round_s / 4)
             return await serve(key, request)
 
         guest.node.handler = serve_slowly  # type: ignore[assignment]
-        for _ in range(30):
-            await guest.train(1.0, 1)
-            assert len(guest.node.ledger.outbox.unsent) <= 2
-        assert guest.num_used >= 2
+        await guest.train(4)
+        await mesh.clock.sleep(round_s)
+        assert [pool.time_s / round_s for pool in list_pools(sealer)] == [2, 3, 4, 5]
 
-    run_public(scenario)
+    run_public(scenario, replace(PUBLIC_GENESIS, round_s=round_s))
+
+
+def test_guests_that_queue_for_the_sealers_link_are_told_to_start_earlier(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guest_queue, "MAX_NEW_DOWNLOADS", 1)
+    monkeypatch.setattr(guest_queue, "MAX_ESTABLISHED_DOWNLOADS", 1)
+
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        downloader = sealer.context.downloader
+        download = downloader.download
+
+        async def download_slowly(*arguments: Any, **options: Any) -> Any:
+            await mesh.clock.sleep(0.8)
+            return await download(*arguments, **options)
+
+        downloader.download = download_slowly
+        guests = [await join_guest(mesh, model, number) for number in range(10, 18)]
+        await asyncio.gather(*(guest.train(10) for guest in guests))
+        sizes = [len(pool.counts) for pool in list_pools(sealer)]
+        assert sizes[0] < len(guests) and sizes[7:9] == [len(guests)] * 2
+
+    run_public(scenario, replace(PUBLIC_GENESIS, round_s=16.0))
 
 
 @pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
@@ -245,8 +271,8 @@ def test_guest_whose_delta_is_lost_goes_on(damage: Callable[[MemoryBlobs, bytes]
         guest = await join_guest(mesh, model)
         lost = await guest.submit()
         damage(guest.node.ledger.store.blobs, lost.body.delta_hash)
-        await guest.train(ROUND_S, 1)
-        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=180)
+        await asyncio.wait_for(guest.train(1), 180)
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=10)
 
     run_public(scenario)
 
@@ -256,12 +282,12 @@ def test_guest_and_sealer_hand_over_their_work_when_they_stop() -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         member = await mesh.join(2)
         guest = await join_guest(mesh, model)
-        await mesh.clock.sleep(MIN_INTERVAL_S - mesh.clock.time_s() % MIN_INTERVAL_S + 0.1)  # A batch has just closed.
+        await mesh.clock.sleep(ROUND_S - mesh.clock.time_s() % ROUND_S + 0.1)  # A batch has just closed.
         mesh.running[GUEST].cancel()
         await guest.submit()
         await guest.node.hand_over()
         mesh.running[0].cancel()
-        await mesh.clock.sleep(2 * MIN_INTERVAL_S)
+        await mesh.clock.sleep(2 * ROUND_S)
         assert not list_pools(sealer)
         await sealer.hand_over()
         assert member.ledger.records.count_credit(guest.node.id).num_updates == 1
@@ -278,7 +304,8 @@ def test_finished_model_does_not_change() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         guests = [await join_guest(mesh, model, number) for number in (10, 11, 12)]
-        await asyncio.gather(*(guest.train(ROUND_S, 5) for guest in guests))
+        await asyncio.gather(*(guest.train(5) for guest in guests))
+        await mesh.clock.sleep(ROUND_S)
         await mesh.settle()
         assert sealer.ledger.records.num_tokens == 4 * ROUND_TOKENS
         assert not sealer.pooler.queue.num_updates and not any(guest.node.ledger.outbox.unsent for guest in guests)
@@ -291,9 +318,14 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         guest = await join_guest(mesh, model)
         guest.signal = -1
-        await guest.train(ROUND_S, 3)
-        assert guest.node.submitter.totals.num_unused and not find_codes(guest.node)
-        await guest.train(ROUND_S, 2)
+        await guest.train(2)
+        await mesh.clock.sleep(ROUND_S)
+        assert guest.node.submitter.totals.num_unused == 2, (
+            "it learns the last outcome although it has stopped training"
+        )
+        assert not find_codes(guest.node)
+        await guest.train(2)
+        await mesh.clock.sleep(ROUND_S)
         (notice,) = find_notices(collect_statistics(guest.node))
         assert (notice.code, notice.fields["reason"]) == (Code.UPDATES_NOT_USED, "low reputation")
         (screened,) = collect_statistics(sealer).pooling.screened
@@ -301,47 +333,50 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         assert screened.reputation < 0 and screened.is_current
 
         guest.signal = 0.4
-        await guest.train(ROUND_S, 12)
+        await guest.train(12)
         assert guest.num_used and not find_codes(guest.node)
         assert not collect_statistics(sealer).pooling.screened[0].is_current
 
     run_public(scenario)
 
 
-def test_guest_is_warned_of_an_outage_only_while_it_lasts() -> None:
+def test_guest_is_warned_while_its_update_does_not_get_through() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
         guest = await join_guest(mesh, model)
-        await mesh.stop(0)
-        await guest.train(ROUND_S, 10)
-        assert Code.NO_SEALER_FOR_GUEST in find_codes(guest.node)
-        assert "9 updates of yours not used" in describe_progress(collect_statistics(guest.node)).text
+        mesh.is_withheld = lambda digest: True
+        await guest.train(1)
+        await mesh.clock.sleep(QUIET_OBSTACLE_S / 2)
+        assert not find_codes(guest.node)
+        await mesh.clock.sleep(QUIET_OBSTACLE_S)
+        (notice,) = find_notices(collect_statistics(guest.node))
+        assert (notice.code, notice.fields["obstacle"]) == (Code.NO_SEALER_FOR_GUEST, "undelivered")
 
-        await mesh.join(0, pooling=model.pooling)
-        await mesh.wait_until(lambda: not guest.node.ledger.outbox.unsent, timeout_s=900)
+        mesh.is_withheld = lambda digest: False
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=3 * ROUND_S)
         assert not find_codes(guest.node)
 
     run_public(scenario)
 
 
 @pytest.mark.long
-def test_discarded_branch_takes_the_remainder_with_it() -> None:
+def test_discarded_branch_takes_the_momentum_with_it() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0)
         second = await add_second_sealer(mesh, model)
         guest = await join_guest(mesh, model)
         await mesh.train(0)
-        await guest.train(ROUND_S, 2)
+        await guest.train(2)
         await mesh.settle()
         mesh.split(0)
-        await guest.train(MIN_INTERVAL_S, 40)
+        await guest.train(40)
         await mesh.train(0, 60)
         aggregator = second.pooler._screening.aggregator
-        assert aggregator.remainder is not None
+        assert aggregator.state is not None
         mesh.split()
         await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
         await mesh.clock.sleep(1)
-        assert aggregator.remainder is None
+        assert aggregator.state is None
 
     run_public(scenario)
 
@@ -350,29 +385,27 @@ def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_sealer() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         guests = [await join_guest(mesh, model, number) for number in (10, 11)]
-        await mesh.clock.sleep(MIN_INTERVAL_S - mesh.clock.time_s() % MIN_INTERVAL_S + 0.1)  # A batch has just closed.
+        await mesh.clock.sleep(ROUND_S - mesh.clock.time_s() % ROUND_S + 0.1)  # A batch has just closed.
         for guest in guests:
             await guest.submit(num_tokens=MAX_TOKENS)
-        await mesh.clock.sleep(2 * MIN_INTERVAL_S)
+        await mesh.clock.sleep(2 * ROUND_S)
         assert [len(pool.counts) for pool in list_pools(sealer)] == [2]
 
     run_public(scenario)
 
 
 def test_established_key_cannot_make_the_sealer_download_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pooler, "compute_interval_s", lambda *_: 10_000.0)
-
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         sealer = await mesh.join(0, pooling=model.pooling)
         queue = sealer.pooler.queue
         monkeypatch.setattr(queue, "is_established", lambda key: True)
         node = await mesh.join(GUEST, invite=None)
-        for seq in range(1, MAX_DOWNLOADS_PER_KEY + 4):
+        for seq in range(1, MAX_ESTABLISHED_ATTEMPTS + 2):
             await node.submitter.add(*make_update(GUEST, seq, delta=b"junk %d" % seq, invite=None, run_id=mesh.run_id))
-            await mesh.clock.sleep(1)
-        assert queue.log.screened[node.id].num_updates == MAX_DOWNLOADS_PER_KEY
+            await mesh.clock.sleep(2 * MAX_POLL_S)
+        assert queue.log.screened[node.id].num_updates == MAX_ESTABLISHED_ATTEMPTS and node.ledger.outbox.unsent
 
         await sealer.pooler.close_batch()
-        await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=pooler.MAX_RETRY_S + 10)
+        await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=3 * MAX_POLL_S)
 
-    run_public(scenario)
+    run_public(scenario, replace(PUBLIC_GENESIS, round_s=10_000.0))

@@ -12,16 +12,19 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
-from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal
+from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal, Selection
+from spikemesh.swarm.ledger.outbox import Outbox
+from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
 from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import GENESIS, make_update
+from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
+from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS
 from tests.support.sim.hostile_guests import MISCONDUCTS, hold_permit, misbehave
-from tests.support.sim.public_swarm import ROUND_S, PublicSwarm, scale_limits
+from tests.support.sim.public_swarm import NUM_COORDINATES, ROUND_S, PublicSwarm, scale_limits
 from tests.swarm.hostile.test_followers import rewrite_replies
 from tests.swarm.node.cluster import Cluster
 
@@ -36,7 +39,8 @@ class Server:
         self.is_sending = True
         self.downloader = SimpleNamespace(num_downloaded_bytes=0)
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
-        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member)
+        ledger = SimpleNamespace(outbox=Outbox())
+        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member, ledger=ledger)
         peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
         transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
         self._uploads = Uploads(context, peers, transport)
@@ -85,6 +89,68 @@ def test_guest_uploads_as_much_as_it_downloads_unless_it_is_urgent() -> None:
     server.downloader.num_downloaded_bytes += 100 * PART_BYTES
     assert count_uploaded_bytes() == 100 * PART_BYTES
     assert server.admit(1, is_urgent=True)
+
+
+def test_own_update_is_always_sent_and_uses_up_the_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.swarm.sync.uploads.FIRST_ALLOWANCE_BYTES", 2 * PART_BYTES)
+    pool = bytes(PART_BYTES)
+
+    async def scenario() -> None:
+        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
+            guest = await cluster.start(1, invite=None)
+            guest.ledger.store.blobs.put_verified(blake3(pool).digest(), pool)
+            record, delta = make_update(1, 1, delta=b"x" * PART_BYTES, invite=None, run_id=cluster.run_id)
+            await guest.submitter.add(record, delta)
+
+            async def is_served(key: bytes, blob: bytes) -> bool:
+                request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
+                return isinstance(await guest.handler._answer(key, request), BlobPart)
+
+            assert await is_served(peer_id(2), pool)
+            assert await is_served(cluster.genesis.founder, delta)
+            assert not await is_served(peer_id(2), pool)
+            assert await is_served(cluster.genesis.founder, delta)
+
+    run_in_virtual_time(scenario())
+
+
+def test_parts_of_a_blob_can_share_the_slowest_supported_link() -> None:
+    blob = random.Random(0).randbytes(8 * PART_BYTES)
+    digest = blake3(blob).digest()
+
+    async def scenario() -> None:
+        async with Cluster(None) as cluster:
+            node = await cluster.start(0)
+            node.ledger.store.blobs.put_verified(digest, blob)
+            network = LimitedNetwork(bytes_per_s=0.5e6 / 8, rng=random.Random(0))
+            sender = LimitedTransport(network, peer_id(0))
+            receiver = LimitedTransport(network, peer_id(1))
+            await sender.start(node.handler)
+            await receiver.start(node.handler)
+            assert bytes(await fetch_blob(receiver, [sender.address], digest, len(blob))) == blob
+
+    run_in_virtual_time(scenario())
+
+
+@pytest.mark.long
+def test_guests_with_slow_uplinks_send_less_and_count_in_every_round() -> None:
+    """The sizes and times are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s."""
+
+    async def scenario() -> None:
+        async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
+            await swarm.add_guests(6)
+            slowest, slow, fast, *_ = swarm.guests
+            swarm.network.transports[slowest.node.id].upload_bytes_per_s = 0.5e6 / 8
+            swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
+            await asyncio.sleep(3 * ROUND_S)
+            before = [guest.num_used for guest in swarm.guests]
+            await asyncio.sleep(3 * ROUND_S)
+            assert [guest.num_used - 3 for guest in swarm.guests] == before
+            sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest, slow, fast)]
+            assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
+
+    with scale_limits():
+        run_in_virtual_time(scenario())
 
 
 @pytest.mark.parametrize(
@@ -176,7 +242,7 @@ def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None
             for misconduct in MISCONDUCTS:
                 await swarm.start_node(prepare=misbehave(misconduct))
             swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
-            await asyncio.wait_for(swarm.seal_after_next_pool(), 2 * ROUND_S)
+            await asyncio.wait_for(swarm.seal_after_next_pool(), 3 * ROUND_S)
             assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 
             assert swarm.worst_lag_s < ROUND_S / 2

@@ -28,7 +28,6 @@ TRANSFER_MARGIN = 1.25
 FIRST_BYTES_PER_S = 125_000
 """The speed that a sealer assumes before a key's first transfer (1 Mbit/s)."""
 
-MIN_BYTES_PER_S = 1_000
 FAILURE_SLOWDOWN = 4
 MAX_TIMED_KEYS = 4096
 
@@ -110,7 +109,7 @@ class Schedule:
 
     def _set_speed(self, key: bytes, bytes_per_s: float) -> None:
         self._bytes_per_s.pop(key, None)
-        self._bytes_per_s[key] = max(bytes_per_s, MIN_BYTES_PER_S)
+        self._bytes_per_s[key] = max(bytes_per_s, 1e-3)  # Many failures must not make it zero.
         if len(self._bytes_per_s) > MAX_TIMED_KEYS:
             del self._bytes_per_s[next(iter(self._bytes_per_s))]
 

@@ -35,16 +35,16 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
         yield "name", name
     for value in (0, True, None, "x" * 257):
         yield "architecture", value
-    for value in (0, 3, 5, -1, 1 << 70 - 7, None, "4"):
+    for value in (0, 4, 6, -1, 1 << 70 - 7, None, "4"):
         yield "format", value
-    for rules in ({"largest_quantum": 5}, {"x": {"y": [1]}}, {"": 1}, None, [], 1):
-        yield "rules", rules
+    for value in (0.0, -1.0, 1e-3, 1e6, math.nan, math.inf, 300, "300"):
+        yield "round_s", value
     for field in ("admin", "founder", "default_invite", "init_hash"):
         for value in (b"", bytes(31), bytes(33), "x" * 32):
             yield field, value
     for value in (0, -1, 1 << 41, 1.0):
         yield "init_bytes", value
-    for value in (0, 1, None, "true"):
+    for value in (0, 1, None, "true", False):  # A private run has no `round_s`.
         yield "is_public", value
     for value in (-65, 1, 1 << 63, -26.0, None):
         yield "fixed_point_exponent", value

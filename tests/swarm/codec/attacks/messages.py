@@ -95,10 +95,12 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         yield "welcome", {"proof": proof, "peers": []}
     yield "submission", {"record": b""}
     yield "submission", {"record": bytes(MAX_RECORD_BYTES + 1)}
-    receipt = {"seq": 1, "state": "queued", "retry_s": 1.0}
+    receipt = {"state": "queued", "due_s": 1.0, "max_bytes": 1}
     yield "receipt", receipt | {"state": "maybe"}
-    for retry_s in (-1.0, 1e9, float("nan")):
-        yield "receipt", receipt | {"retry_s": retry_s}
+    for due_s in (-1.0, float("inf"), float("nan")):
+        yield "receipt", receipt | {"due_s": due_s}
+    for max_bytes in (-1, 1 << 41):
+        yield "receipt", receipt | {"max_bytes": max_bytes}
     yield "receipt", receipt | {"outcomes": [[1, 7]]}
     yield "receipt", receipt | {"outcomes": [[1, None]] * 17}
     yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
