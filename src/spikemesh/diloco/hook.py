@@ -21,6 +21,7 @@ from concurrent.futures import Future
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
+from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.errors import UpdateWithheld
 
@@ -152,7 +153,7 @@ class StepHook:
         """Whether the round is complete, or is well under way while the previous one is still being published."""
         learner = self._learner
         if self._rounds.is_guest:
-            is_late = self._rounds.guest.is_publishing_late if self.is_publishing else self._is_round_over
+            is_late = self._rounds.guest.elapsed_share >= MAX_LAG if self.is_publishing else self._is_round_over
             return is_late or self._is_guest_at_limit()
         if self.is_publishing:
             return learner.round_steps >= learner.round_length.max_lag_steps

@@ -121,6 +121,7 @@ def test_parts_of_a_blob_can_share_the_slowest_supported_link() -> None:
     async def scenario() -> None:
         async with Cluster(None) as cluster:
             node = await cluster.start(0)
+            cluster.running[0].cancel()  # It would delete the blob, to which nothing refers.
             node.ledger.store.blobs.put_verified(digest, blob)
             network = LimitedNetwork(bytes_per_s=0.5e6 / 8, rng=random.Random(0))
             sender = LimitedTransport(network, peer_id(0))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.notices import Notice
 from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S, describe_guest_pause
 from spikemesh.swarm.node import Node
@@ -51,9 +50,9 @@ class GuestTimer:
         return self._node.submitter.remaining_s <= head_start_s and not self._node.ledger.records.is_budget_spent
 
     @property
-    def is_publishing_late(self) -> bool:
-        """Whether the loop has trained for as long as it may while its last round is being published."""
-        return self._now_s() - self._round_end_s >= MAX_LAG * self.round_s
+    def elapsed_share(self) -> float:
+        """The time since the last round ended, as a share of a round."""
+        return (self._now_s() - self._round_end_s) / self.round_s
 
     def is_at_limit(self, num_steps: int, num_tokens: int) -> bool:
         """Return whether a round with one more step would have more tokens than a sealer credits."""
