@@ -1,0 +1,1 @@
+"""The runs, the reference curves and the plot of the benchmark `speedup`."""

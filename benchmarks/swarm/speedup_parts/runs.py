@@ -1,0 +1,234 @@
+"""Train one emulated swarm or one lone worker, or load its cached result."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Literal
+
+import torch
+
+from benchmarks.common.cache import Rerun, load_or_measure
+from benchmarks.common.datasets import InMemoryDataset
+from benchmarks.model.quality_parts.corpora import Books, WikiText
+from benchmarks.model.support.baselines import Shape
+from benchmarks.swarm.support import emulation
+from benchmarks.swarm.support.emulation import Outcome, Sealer, Swarm, Volunteer
+from benchmarks.swarm.support.tasks import Task, TransformerTask, initialize_on_text, make_transformer
+from spikemesh.diloco.outer import step
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.swarm.pooling import aggregator, clipping, copies, limits, outer_step, reputations, screening
+from spikemesh.utils.units import nats_to_bits
+
+PRIVATE_BYTES = 1 << 20
+"""The sealers screen on the end of the training text, which no worker then trains on."""
+
+MIXED_SPEEDS = (1, 2, 3, 4, 5, 6, 7, 8)
+REPLACEMENT_ROUNDS = 20
+REPLACED_SHARE = 4
+"""In a mixed swarm, one in this many guests is replaced by a newcomer after that many rounds."""
+
+Overrides = Mapping[str, float | str]
+Result = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """A model, a text and a length of training.
+
+    Attributes:
+        overrides: The differences from the preset `nano`. A transformer takes only its vocabulary from `[model]`.
+        rounds: The budget of a swarm, in rounds per worker.
+        shape: The transformer to train, or None for the spiking model.
+        seed: The seed of the batches.
+    """
+
+    name: str
+    text: Literal["dictionary", "books", "wikitext"]
+    overrides: Overrides
+    rounds: int
+    shape: Shape | None = None
+    seed: int = 1
+
+    def load_preset(self, overrides: Overrides | None = None) -> Preset:
+        return load_preset("nano", {**self.overrides, **(overrides or {})})
+
+    @property
+    def worker_tokens(self) -> int:
+        """The tokens that one worker of a swarm trains on."""
+        return self.rounds * self.load_preset().train.round_tokens
+
+    def read_text(self, folder: Path | None) -> InMemoryDataset:
+        if self.text == "dictionary":
+            return InMemoryDataset.dictionary()
+        assert folder is not None
+        corpus = Books(folder) if self.text == "books" else WikiText(folder)
+        return InMemoryDataset(corpus.read("train"), corpus.read("test"))
+
+    def make_task(self, preset: Preset, folder: Path | None) -> tuple[Task, ConcatenatedText]:
+        """Return the task, and the sealers' private text."""
+        whole = self.read_text(folder)
+        text = bytes(whole.train_text)
+        corpus = InMemoryDataset([text[:-PRIVATE_BYTES]], whole.held_out)
+        if self.shape is None:
+            model = initialize_on_text(preset.model, corpus.train_text, preset.train.seq_len)
+            task = Task(model, corpus, preset.train, preset.outer, self.seed)
+        else:
+            tokenizer = add_tokenizer(preset.model, corpus.train_text).tokenizer
+            transformer = make_transformer(self.shape)
+            task = TransformerTask(transformer, corpus, preset.train, preset.outer, self.seed, tokenizer=tokenizer)
+        return task, ConcatenatedText([text[-PRIVATE_BYTES:]])
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmRun:
+    """A swarm that spends a budget of `setup.rounds` for each of its workers.
+
+    Attributes:
+        sealers: The number of sealers. If it is 0, the workers are members.
+        delay: The time from the end of a round until all nodes have merged its update or pool, in rounds.
+        is_mixed: Whether the guests have `MIXED_SPEEDS` with the mean 1, and come and go.
+        overrides: Further differences from the preset.
+        label: Tells runs apart that have the same number and kind of workers.
+    """
+
+    setup: Setup
+    workers: int
+    sealers: int = 3
+    delay: float = 0.25
+    is_mixed: bool = False
+    overrides: Overrides = field(default_factory=dict)
+    label: str = ""
+
+    @property
+    def name(self) -> str:
+        kind = "guests" if self.sealers else "members"
+        return f"{kind}{self.workers}" + (f"_{self.label}" if self.label else "")
+
+    @property
+    def preset(self) -> Preset:
+        budget_tokens = self.workers * self.setup.worker_tokens
+        return self.setup.load_preset({**self.overrides, "train.budget_tokens": budget_tokens})
+
+    def describe(self) -> dict[str, Any]:
+        """Return the settings and the product's constants that the result depends on, for use as a cache key."""
+        modules = [step]
+        if self.sealers:
+            modules += [aggregator, clipping, copies, limits, outer_step, reputations, screening]
+        return asdict(self) | {"train": self.preset.train.to_dict(), "constants": list_constants(*modules)}
+
+
+def list_constants(*modules: ModuleType) -> dict[str, float]:
+    """Return the numeric constants that the modules define themselves."""
+    constants = {}
+    for module in modules:
+        for name in re.findall(r"^([A-Z_]+) = -?\d", inspect.getsource(module), re.MULTILINE):
+            constants[name] = getattr(module, name)
+    return constants
+
+
+@dataclass(frozen=True)
+class Lab:
+    """Measures runs. Each result has the held-out `loss` in bits per byte.
+
+    Attributes:
+        folder: Where the books or WikiText-2 are, if a run needs them.
+        cache: The folder in benchmarks/results that keeps finished runs.
+    """
+
+    folder: Path | None = None
+    rerun: Rerun = None
+    cache: str = "speedup"
+
+    def measure_swarm(self, run: SwarmRun) -> Result:
+        """The result also has `time_tokens`, which one worker with the speed 1 could have trained during the run."""
+        return self.measure(f"{run.setup.name}.{run.name}", run.describe(), lambda: self.train_swarm(run))
+
+    def measure_alone(self, setup: Setup, num_tokens: int, overrides: Overrides) -> Result:
+        """Train without rounds or compression. With a large batch, that is synchronous data-parallel training."""
+        preset = setup.load_preset({**overrides, "train.budget_tokens": num_tokens, "train.swarm_beta1": 0.0})
+        config = preset.train
+        name = f"{setup.name}.{config.optimizer}.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}"
+
+        def train() -> dict[str, Any]:
+            task, _ = setup.make_task(preset, self.folder)
+            return {"loss": _compute_bpb(task, emulation.train_alone(task))}
+
+        inputs = asdict(replace(setup, overrides={})) | {"model": preset.model.to_dict(), "train": config.to_dict()}
+        return self.measure(name, inputs, train)
+
+    def measure(self, name: str, inputs: dict[str, Any], train: Callable[[], dict[str, Any]]) -> Result:
+        def train_and_time() -> dict[str, Any]:
+            torch.set_num_threads(1)
+            start_s = time.process_time()
+            return train() | {"cpu_seconds": round(time.process_time() - start_s)}
+
+        return load_or_measure(self.cache, name, inputs, train_and_time, rerun=self.rerun)
+
+    def train_swarm(self, run: SwarmRun, prepare: Callable[[Task, Swarm], None] | None = None) -> dict[str, Any]:
+        """Train `run` without the cache. `prepare` may change the swarm first, for example to add attackers."""
+        task, private_text = run.setup.make_task(run.preset, self.folder)
+        config = task.train_config
+        sealers = emulation.make_sealers(task, task.make_pooling_model(private_text), run.sealers)
+        if sealers:
+            volunteers = _make_guests(run, task, sealers)
+        else:
+            volunteers = emulation.make_members(task.make_workers(run.workers), config.inner_steps)
+        honest_keys = {volunteer.key for volunteer in volunteers}
+        swarm = Swarm(task.theta0, volunteers, sealers, latency=run.delay * config.inner_steps)
+        if prepare is not None:
+            prepare(task, swarm)
+        swarm.run(config)
+
+        outcomes = [outcome for sealer in sealers for outcome in sealer.outcomes]
+        honest = [outcome for outcome in outcomes if outcome.key in honest_keys]
+        return {
+            "loss": _compute_bpb(task, swarm.theta),
+            "time_tokens": round(swarm.end_time * config.batch_size * config.seq_len),
+            "num_parameters": len(swarm.theta),
+            "honest": _count(honest),
+            "honest_last_quarter": _count(outcome for outcome in honest if outcome.progress >= 0.75),
+            "attacking": _count(outcome for outcome in outcomes if outcome.key not in honest_keys),
+        }
+
+
+def _make_guests(run: SwarmRun, task: Task, sealers: list[Sealer]) -> list[Volunteer]:
+    """Create the guests of the whole run. A newcomer has the speed, the text and the sealer of whom it replaces."""
+    guests: list[Volunteer] = []
+
+    def add_guest(seat: int, time: float) -> Volunteer:
+        speed = 1.0
+        if run.is_mixed:
+            speed = MIXED_SPEEDS[seat % len(MIXED_SPEEDS)] * len(MIXED_SPEEDS) / sum(MIXED_SPEEDS)
+        worker = task.make_worker(task.corpus.get_shard(seat, run.workers), len(guests))
+        key = emulation.make_key(len(guests))
+        sealer = sealers[seat % len(sealers)]
+        guests.append(Volunteer(key=key, worker=worker, step_duration=1 / speed, time=time, sealer=sealer))
+        return guests[-1]
+
+    seats = [add_guest(seat, 0.0) for seat in range(run.workers)]
+    if run.is_mixed:
+        num_replaced = run.workers // REPLACED_SHARE
+        for turn, round in enumerate(range(REPLACEMENT_ROUNDS, run.setup.rounds, REPLACEMENT_ROUNDS)):
+            time = round * task.train_config.inner_steps
+            for number in range(turn * num_replaced, (turn + 1) * num_replaced):
+                seat = number % run.workers
+                seats[seat].stop_time = time
+                seats[seat] = add_guest(seat, time)
+    return guests
+
+
+def _compute_bpb(task: Task, theta: emulation.Floats) -> float:
+    return round(nats_to_bits(task.compute_loss(theta)), 4)
+
+
+def _count(outcomes: Iterable[Outcome]) -> dict[str, int]:
+    return dict(Counter(outcome.rejection or "used" for outcome in outcomes))

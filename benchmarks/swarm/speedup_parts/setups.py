@@ -1,0 +1,26 @@
+"""The models, texts and lengths of the emulated runs."""
+
+from __future__ import annotations
+
+from benchmarks.model.support.baselines import Shape
+from benchmarks.swarm.speedup_parts.runs import Setup
+
+SHORT = Setup(name="short", text="dictionary", overrides={"model.num_layers": 1, "train.inner_steps": 11}, rounds=20)
+"""`nano` with one block and rounds of half the length, which a CPU trains with 64 workers in a few minutes."""
+
+_LONG = {"model.vocab_size": 512, "train.inner_steps": 8, "train.batch_size": 4, "train.seq_len": 64}
+
+SPIKING = Setup(
+    name="spiking",
+    text="books",
+    overrides=_LONG | {"model.d_model": 96, "model.d_ff": 256, "model.fast_weight_heads": 1},
+    rounds=240,
+)
+
+TRANSFORMER = Setup(
+    name="transformer",
+    text="books",
+    overrides=_LONG | {"train.learning_rate": 0.006, "train.embedding_lr_mult": 16.0},
+    rounds=240,
+    shape=Shape(vocab_size=512, width=64, hidden=160, num_layers=3, num_heads=2, qk_norm=True),
+)
