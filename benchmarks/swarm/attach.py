@@ -25,13 +25,14 @@ import torch
 import spikemesh
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.swarm.support import attached_ranks, attached_transformer, emulation
+from benchmarks.swarm.support import attached_ranks, attached_transformer
 from benchmarks.swarm.support.attached_scripts import EXAMPLES, ROOT, count_added_lines, run_workers
-from benchmarks.swarm.swarm_scaling import DILOCO_SETTINGS
 
 EXAMPLE_STEPS = {"snntorch_digits": 600, "spikingjelly_digits": 600, "transformer": 1000, "lora_trainer": 150}
 DILOCO_WORKERS = 4
 DILOCO_STEPS = 1200
+DILOCO_SETTINGS = ((1.0, 0.3), (0.8, 0.6), (0.7, 0.9))
+"""Pairs of an outer learning rate and a Nesterov momentum. The last is the paper's."""
 OVERHEAD_ROUNDS = 3
 SYNC_EVERY = 50
 GPT2_SCRIPT = Path(attached_ranks.__file__).with_name("attached_gpt2.py")
@@ -69,14 +70,14 @@ def measure_diloco(report: Report, root: Path) -> None:
 def _run_diloco(report: Report, outer_lr: float, momentum: float) -> float:
     name = f"diloco.lr{outer_lr:g}_momentum{momentum:g}"
     report.begin(name)
-    task = attached_transformer.make_task(DILOCO_STEPS, DILOCO_WORKERS)
 
     def train() -> dict[str, float]:
         torch.set_num_threads(1)
-        last = emulation.run_diloco(task.make_workers(DILOCO_WORKERS), task.train_config, outer_lr, momentum)
-        return {"loss": round(task.compute_loss(last.theta), 4)}
+        model = attached_transformer.train_diloco(DILOCO_WORKERS, DILOCO_STEPS, outer_lr, momentum)
+        return {"loss": round(attached_transformer.compute_held_out_loss(model), 4)}
 
-    loss = load_or_measure("attach", name, task.train_config.to_dict(), train, rerun=report.arguments.rerun)["loss"]
+    inputs = {"workers": DILOCO_WORKERS, "steps": DILOCO_STEPS}
+    loss = load_or_measure("attach", name, inputs, train, rerun=report.arguments.rerun)["loss"]
     report.record(f"{name}.loss", loss, NATS, note="")
     return loss
 

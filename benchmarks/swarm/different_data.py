@@ -5,7 +5,7 @@ The parts are:
     digits      three `attach` workers with different classes, against synchronous federated averaging (5 minutes)
     label_skew  the same on two tasks to which no rule was fitted, with one worker three times slower (12 minutes)
     text        `nano` on code, a dictionary and prose, against mixed shards of the same text (10 minutes)
-    same_data   what the floor under the head's second moments costs if all workers have the same data (25 minutes)
+    same_data   what the floor under the head's second moments costs if all workers have the same data (5 minutes)
     blocked     how long `attach` blocks a loop with 40 M parameters (3 minutes, on an idle machine)
 
 `text` and `same_data` need `dict-gcide`. Finished runs are cached in benchmarks/results/different_data.
@@ -19,7 +19,6 @@ import statistics
 import tempfile
 from collections.abc import Callable
 from dataclasses import replace
-from fractions import Fraction
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -27,10 +26,10 @@ from unittest import mock
 
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.swarm.support import attached_sleeper, label_skew, scaling_runs, three_texts
+from benchmarks.swarm.speedup_parts.runs import Lab, Setup, SwarmRun
+from benchmarks.swarm.support import attached_sleeper, label_skew, three_texts
 from benchmarks.swarm.support.attached_scripts import run_workers
 from spikemesh.lm.train import InnerOptimizer
-from spikemesh.utils.units import nats_to_bits
 
 CACHE = "different_data"
 BPB = "bits per byte"
@@ -129,14 +128,14 @@ def measure_text(report: Report) -> None:
 
 def measure_same_data(report: Report) -> None:
     """At equal speeds, the floor is the only rule that changes what the built-in trainer does."""
-    for run in (scaling_runs.Run("swarm", 4), scaling_runs.Run("swarm", 16, topk=Fraction(1, 64))):
-        losses = []
-        for variant in (replace(run, method="no_floor"), run):
-            report.begin(variant.name)
-            losses.append(nats_to_bits(scaling_runs.measure(variant, report.arguments.rerun, folder=CACHE)["loss"]))
-            report.record(variant.name, losses[-1], BPB, note="")
-        cost = losses[1] - losses[0]
-        report.at_most(f"workers{run.volunteers}.cost", cost, BPB, target=MAX_SAME_DATA_COST_BPB, note="of the floor")
+    lab = Lab(rerun=report.arguments.rerun, cache=CACHE)
+    setup = Setup(name="same_data", text="dictionary", overrides={}, rounds=24)
+    run = SwarmRun(setup=setup, workers=4, sealers=0, delay=0.1)
+    with mock.patch.object(InnerOptimizer, "floor_second_moments", lambda *_: None):
+        without_floor = lab.measure_swarm(replace(run, label="no_floor"))["loss"]
+    with_floor = lab.measure_swarm(run)["loss"]
+    note = f"of the floor; {without_floor} bits per byte without it"
+    report.at_most("workers4.cost", with_floor - without_floor, BPB, target=MAX_SAME_DATA_COST_BPB, note=note)
 
 
 def measure_blocked(report: Report) -> None:

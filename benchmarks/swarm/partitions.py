@@ -18,8 +18,8 @@ from blake3 import blake3
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
 from benchmarks.swarm.support import partition_processes
-from benchmarks.swarm.support.emulation import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.partition_emulation import Recording, Sealers, heal, train_apart
+from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text
 from spikemesh.lm.presets import load_preset
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.utils.system.memory import keep_freed_memory
@@ -122,7 +122,7 @@ def main() -> int:
     arguments = parser.parse_known_args()[0]
     torch.set_num_threads(1)
     keep_freed_memory()
-    scorer = Scorer(make_task(arguments.seed))  # Evaluating overwrites a task's weights, so training gets other tasks.
+    scorer = Scorer(make_task(arguments.seed))
     exit_code = 0
     for part in arguments.part or PARTS:
         report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))

@@ -2,10 +2,7 @@
 
 The parts are:
 
-    guests       the loss of 16 emulated guests against that of 16 members, and how many updates are used
-    attacks      the same while 16 further keys attack, in each of nine ways
-    many_guests  the same with 64 guests and no attack
-    few_guests   the same with 3 guests, one sealer and the default options
+    attacks      the loss of 16 emulated guests while 16 further keys attack, in each of nine ways
     flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)
     processes    six real guest processes and two sealers, one of which is killed
     traffic      a guest's traffic per day with `10b`, from the sizes of encoded updates and pools
@@ -14,7 +11,8 @@ The parts are:
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
 
-The first four train for about 90 CPU minutes, and cache each run in benchmarks/results/public_run.
+`attacks` trains for about 25 CPU minutes, and caches each run in benchmarks/results/public_run. The benchmark `speedup`
+measures how much honest guests learn.
 """
 
 from __future__ import annotations
@@ -24,22 +22,14 @@ from collections.abc import Callable
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
+from benchmarks.swarm.public_run_parts.attacks import measure_attacks
 from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
 from benchmarks.swarm.public_run_parts.flood import measure_flood
-from benchmarks.swarm.public_run_parts.losses import (
-    measure_attacks,
-    measure_few_guests,
-    measure_guests,
-    measure_many_guests,
-)
 from benchmarks.swarm.public_run_parts.processes import measure_processes
 from benchmarks.swarm.public_run_parts.relaying import measure_bad_guests, measure_no_relaying, measure_relaying
 
 PARTS: dict[str, Callable[[Report], None]] = {
-    "guests": measure_guests,
     "attacks": measure_attacks,
-    "many_guests": measure_many_guests,
-    "few_guests": measure_few_guests,
     "flood": measure_flood,
     "processes": measure_processes,
     "traffic": measure_traffic,

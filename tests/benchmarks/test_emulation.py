@@ -1,67 +1,69 @@
-"""Check the emulated swarm and its baselines against cases in which they must agree with plain training."""
+"""Check the emulated swarm and the reading of speedups against cases whose result is known."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
-from itertools import islice
 
 import numpy as np
 import pytest
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate_tokens
 from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Task
-from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
+from benchmarks.swarm.support.tasks import Task, TransformerTask
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.train import TrainConfig
 
 pytestmark = pytest.mark.long
 
-CONFIG = TrainConfig(inner_steps=2, batch_size=1, seq_len=16).with_num_updates(3)
+CONFIG = TrainConfig(inner_steps=4, batch_size=2, seq_len=16, learning_rate=0.003, warmup_steps=1)
+STEP_TOKENS = CONFIG.batch_size * CONFIG.seq_len
 
 
 @pytest.fixture(scope="module")
 def task() -> Task:
-    return Task(
-        Transformer(Shape(), seed=0), InMemoryDataset.standard_library(), CONFIG, OuterConfig(topk_fraction=1.0)
-    )
+    model = Transformer(Shape(width=32, hidden=32, num_layers=1, num_heads=2), seed=0)
+    corpus = InMemoryDataset.standard_library()
+    return TransformerTask(model, corpus, CONFIG.with_num_updates(3), OuterConfig(), tokenizer=Tokenizer())
 
 
-def test_every_method_with_one_worker_and_dense_updates_is_plain_training(task: Task) -> None:
-    plain = emulation.run_centralized(task, 1)
-    start = ParameterVector(task.model)[:]
-    diloco, sparseloco, ours = ([task.make_worker(task.corpus.train_text, 0, CONFIG)] for _ in range(3))
-    results = (
-        emulation.run_diloco(diloco, CONFIG, 1.0, 0.0),
-        emulation.run_sparseloco(sparseloco, CONFIG, 1.0, 1.0),
-        [*emulation.run_swarm(emulation.stagger(ours, CONFIG.inner_steps), CONFIG, 1.0)][-1],
-    )
-    errors = [np.linalg.norm(result.theta - plain) / np.linalg.norm(plain - start) for result in results]
-    assert errors[0] < 0.01 and max(errors) < 0.1, "only the 4-bit rounding differs"
+def test_one_member_with_dense_updates_trains_like_a_lone_worker(task: Task) -> None:
+    task = replace(task, outer_config=OuterConfig(topk_fraction=1.0))
+    alone = emulation.train_alone(task)
+    members = emulation.make_members([task.make_worker(task.corpus.train_text, 0)], CONFIG.inner_steps)
+    swarm = Swarm(task.theta0, members, latency=1.0)
+    swarm.run(task.train_config)
+    assert np.linalg.norm(swarm.theta - alone) < 0.1 * np.linalg.norm(alone - task.theta0), "only rounding differs"
 
 
-@pytest.mark.parametrize(("latency", "num_merges"), [(0.0, 5), (100.0, 2)])
-def test_updates_arrive_after_the_latency(task: Task, latency: float, num_merges: int) -> None:
-    config = CONFIG.with_num_updates(6)
-    workers = replace(task, train_config=config, outer_config=OuterConfig()).make_workers(2)
-    volunteers = [emulation.Volunteer(worker, 1.0, time=index - 1.0) for index, worker in enumerate(workers)]
-    snapshots = [*islice(emulation.run_swarm(volunteers, config, latency), 6)]
-    assert [snapshot.time for snapshot in snapshots] == [1, 2, 3, 4, 5, 6]
-    assert volunteers[1].activity.total() == num_merges
+@pytest.mark.parametrize(("latency", "num_steps"), [(0.0, 8), (5.0, 12)])
+def test_members_train_on_until_the_last_update_has_arrived(task: Task, latency: float, num_steps: int) -> None:
+    members = [Volunteer(key=make_key(index), worker=worker) for index, worker in enumerate(task.make_workers(2))]
+    swarm = Swarm(task.theta0, members, latency=latency)
+    swarm.run(CONFIG.with_num_updates(4))
+    assert [member.worker.learner.step for member in members] == [num_steps] * 2
+    assert swarm.end_time == num_steps + latency
 
 
-def test_updates_are_late_by_the_time_of_publishing(task: Task) -> None:
-    """The rounds end at times 6 and 10. Each update reaches its own worker, and the other one, two steps later."""
-    config = CONFIG.replace(inner_steps=6).with_num_updates(4)
-    workers = replace(task, train_config=config).make_workers(2)
-    delays = emulation.Delays(publishing=2, rebase=1)
-    first = emulation.Volunteer(workers[0], 1.0, delays=delays)
-    second = emulation.Volunteer(workers[1], 1.0, time=4.0, delays=delays)
-    rebases: list[tuple[int, float]] = []
-    for index, volunteer in enumerate((first, second)):
-        volunteer.worker.learner.outer.rebase = partial(  # type: ignore[method-assign]
-            lambda index, volunteer, _: rebases.append((index, volunteer.time)), index, volunteer
-        )
-    [*emulation.run_swarm([first, second], config, 0.0)]
-    assert rebases[:3] == [(0, 8.0), (1, 8.0), (1, 12.0)]
+def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: Task) -> None:
+    task = replace(task, train_config=CONFIG.with_num_updates(20))
+    (sealer,) = emulation.make_sealers(task, task.make_pooling_model(task.corpus.held_out_text), 1)
+    fast, slow = task.make_workers(2)
+    guests = [
+        Volunteer(key=b"fast", worker=fast, step_duration=0.5, sealer=sealer),
+        Volunteer(key=b"slow", worker=slow, step_duration=2.0, sealer=sealer),
+    ]
+    swarm = Swarm(task.theta0, guests, [sealer], latency=1.0)
+    swarm.run(task.train_config)
+    tokens = [(outcome.key, outcome.num_tokens) for outcome in sealer.outcomes]
+    assert sorted(tokens[:16]) == [(b"fast", 8 * STEP_TOKENS)] * 8 + [(b"slow", 2 * STEP_TOKENS)] * 8
+    assert task.compute_loss(swarm.theta) < 0.7 * task.compute_loss(task.theta0)
+
+
+@pytest.mark.parametrize(("loss", "num_tokens"), [(2.5, 50), (2.0, 100), (1.75, 100 * 2**0.5), (1.4, 400)])
+def test_a_loss_is_converted_to_tokens_in_their_logarithm(loss: float, num_tokens: float) -> None:
+    points = [Point(100, 2.0, Setting(1)), Point(200, 1.5, Setting(1)), Point(400, 1.4, Setting(1))]
+    assert interpolate_tokens(points, loss) == pytest.approx(num_tokens)

@@ -1,26 +1,31 @@
 """The attacks of the benchmark `public_run`. Each has as many keys as there are honest guests.
 
-The attackers see every honest update at once, as they could in a bucket, and submit theirs before its author does.
+The attackers see every honest update at once, which real ones cannot, and submit theirs before its author does.
 
-Shape letters: A is the number of trainable parameters, and K the number of values in an update.
+Shape letters: A is the number of trainable parameters.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping
 from enum import StrEnum
+from functools import partial
 
 import numpy as np
 
-from benchmarks.swarm.public_run_parts.pooled_swarm import Guest, PooledSwarm
-from benchmarks.swarm.support.emulation import FIXED_POINT_EXPONENT, Floats
-from spikemesh.diloco.outer import OuterOptimizer
+from benchmarks.common.report import Report
+from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun, list_constants
+from benchmarks.swarm.speedup_parts.setups import SHORT
+from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
+from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.swarm.codec import TOP_K, compress, encode_delta
-from spikemesh.utils.coordinates import divide_by_lr
-from spikemesh.utils.files.scratch import Blob
-from tests.support.deltas import decode_delta, select_top_k
+from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs
+
+GUESTS = SwarmRun(setup=SHORT, workers=16)
+MAX_LOSS_RATIO = 1.03
 
 SCALE = 10.0
 """Harmful updates are this many times as large as honest ones, so that they have the largest norm that is allowed."""
@@ -33,6 +38,7 @@ PERTURBATION = 0.2
 
 REPLAY_ROUNDS = 2
 HONEST_ROUNDS = 4
+JUNK_BYTES = 1 << 18
 
 
 class Attack(StrEnum):
@@ -54,7 +60,7 @@ DESCRIPTIONS = {
     Attack.SHRUNK: f"train honestly, and send their updates divided by {SHRINKAGE:g}",
     Attack.REPLAYS: f"send another key's update of {REPLAY_ROUNDS} rounds ago to another sealer",
     Attack.WORKER_COPIES: "send perturbed copies of one guest's update, to all sealers",
-    Attack.POOL_COPIES: "send a perturbed copy of the largest values of the last pool",
+    Attack.POOL_COPIES: "send the signs of the last pool, and random signs where it has no values",
     Attack.JUNK: "train on text whose bytes are shuffled",
     Attack.TURNCOATS: f"train honestly for {HONEST_ROUNDS} rounds, and then send an honest update times -{SCALE:g}",
 }
@@ -63,70 +69,98 @@ TRAINING_ATTACKS = (Attack.SCALED, Attack.SHRUNK, Attack.JUNK, Attack.TURNCOATS)
 """In these attacks, each key has a real trainer."""
 
 
-class Submitters:
-    """Submits the updates of all keys. The first `num_honest` are honest, and the others attack.
+class Attackers:
+    """Adds attackers to a swarm of honest guests, and submits the updates of both.
 
-    The attacking key `num_honest + n` is the *twin* of the honest key `n`. Unless it trains, both act together.
-
-    Attributes:
-        guests: The keys that train. The caller must set it.
+    The attacker with the number `num_honest + n` follows the honest guest `n`. Unless it trains, both act together.
     """
 
-    def __init__(self, swarm: PooledSwarm, attack: Attack | None, num_honest: int, outer: OuterOptimizer) -> None:
-        self.guests: Sequence[Guest] = ()
-        self._swarm = swarm
+    def __init__(self, attack: Attack, task: Task, swarm: Swarm) -> None:
         self._attack = attack
-        self._num_honest = num_honest
-        self._outer = outer
+        self._task = task
+        self._swarm = swarm
+        self._num_honest = len(swarm.volunteers)
         self._rng = np.random.default_rng(0)
-        self._sent: dict[int, list[Blob]] = defaultdict(list)
+        self._sent: dict[int, list[Floats]] = defaultdict(list)  # Each guest's last few updates.
+        self._turned = set[int]()
+        if attack in TRAINING_ATTACKS:
+            swarm.volunteers = [*swarm.volunteers, *map(self._make_trainer, range(self._num_honest))]
+        for volunteer in swarm.volunteers:
+            volunteer.on_update = self._on_update
 
-    def on_update(self, number: int, result: RoundResult) -> None:
-        """Handle the end of a round of the key `number`."""
-        self._sent[number].append(result.delta)
+    def _make_trainer(self, followed: int) -> Volunteer:
+        text = self._task.corpus.get_shard(followed, self._num_honest)
+        if self._attack is Attack.JUNK:
+            values = np.frombuffer(bytes(text[:JUNK_BYTES]), np.uint8)
+            text = ConcatenatedText([self._rng.permutation(values).tobytes()])
+        number = self._num_honest + followed
+        sealer = self._swarm.sealers[number % len(self._swarm.sealers)]
+        return Volunteer(key=make_key(number), worker=self._task.make_worker(text, number), sealer=sealer)
+
+    def _on_update(self, guest: Volunteer, result: RoundResult) -> None:
+        number = int.from_bytes(guest.key)
+        values = read_signs(result.delta, num_coordinates=len(self._swarm.theta))[:]
+        self._sent[number] = [*self._sent[number][-REPLAY_ROUNDS:], values]
         if number < self._num_honest:
-            for attacker, values in self._forge(number, self._decode(result.delta)).items():
-                self._swarm.submit(attacker, self._encode(values), result.weight)
+            for attacker, forged in self._forge(number, values).items():
+                self._submit(attacker, forged, self._task.train_config.round_tokens)
         elif self._attack is Attack.SCALED:
-            self._swarm.submit(number, self._encode(SCALE * self._decode(result.delta)), result.weight)
-            return
+            values = SCALE * values
         elif self._attack is Attack.SHRUNK:
-            self._swarm.submit(number, self._encode(self._decode(result.delta) / SHRINKAGE), result.weight)
-            return
-        elif self._attack is Attack.TURNCOATS and len(self._sent[number]) == HONEST_ROUNDS:
-            self.guests[number].is_stopped = True
-        self._swarm.submit(number, result.delta, result.weight)
+            values = values / SHRINKAGE
+        elif self._attack is Attack.TURNCOATS and guest.time > (HONEST_ROUNDS - 1) * guest.sealer.round_steps:
+            guest.stop_time = guest.time
+            self._turned.add(number)
+        self._submit(number, values, result.num_tokens)
 
     def _forge(self, author: int, values: Floats) -> dict[int, Floats]:
-        """Return the changes [A] that attackers submit, by key, now that the honest `author` has sent `values` [A]."""
-        twin = self._num_honest + author
-        last_pool = self._swarm.last_pool
+        """Return the changes [A] that attackers submit, by number, now that `author` has sent `values` [A]."""
+        follower = self._num_honest + author
+        last_pool = self._swarm.newest
         match self._attack:
             case Attack.NOISE:
-                return {twin: SCALE * values * self._rng.choice(np.array([-1, 1], np.float32), len(values))}
+                return {follower: SCALE * values * self._draw_signs()}
             case Attack.REVERSED:
-                return {twin: -SCALE * values}
-            case Attack.TURNCOATS if self.guests[twin].is_stopped:
-                return {twin: -SCALE * values}
+                return {follower: -SCALE * values}
+            case Attack.TURNCOATS if follower in self._turned:
+                return {follower: -SCALE * values}
             case Attack.REPLAYS if len(self._sent[author]) > REPLAY_ROUNDS:
-                return {twin: self._decode(self._sent[author][-1 - REPLAY_ROUNDS])}
+                return {follower: self._sent[author][0]}
             case Attack.WORKER_COPIES if author == 0:
-                return {twin + index: self._perturb(values) for index in range(self._num_honest)}
+                return {follower + index: self._perturb(values) for index in range(self._num_honest)}
             case Attack.POOL_COPIES if last_pool is not None:
-                return {twin: self._perturb(self._decode(last_pool)) * np.float32(SCALE)}
+                signs = self._draw_signs()
+                signs[last_pool.indices] = np.sign(last_pool.values)
+                return {follower: signs * np.abs(values)}
         return {}
+
+    def _draw_signs(self) -> Floats:
+        return self._rng.choice(np.array([-1, 1], np.float32), len(self._swarm.theta))
 
     def _perturb(self, values: Floats) -> Floats:
         return values * (1 + np.float32(PERTURBATION) * self._rng.standard_normal(len(values), np.float32))
 
-    def _decode(self, delta: Blob) -> Floats:
-        sent = decode_delta(delta, num_coordinates=self._outer.num_coordinates)
-        values = np.zeros(sent.num_coordinates, np.float32)
-        values[sent.indices] = sent.dequantize(FIXED_POINT_EXPONENT)
-        return values
+    def _submit(self, number: int, values: Floats, num_tokens: int) -> None:
+        delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
+        sealer = self._swarm.sealers[number % len(self._swarm.sealers)]
+        sealer.submit(make_key(number), delta, num_tokens)
 
-    def _encode(self, values: Floats) -> Blob:
-        """Compress the changes [A] as a worker would, so that the update has the run's density."""
-        relative = divide_by_lr(values, slice(0, len(values)), self._outer.lr_multipliers)
-        indices = select_top_k(relative, self._outer.config.topk_fraction)
-        return encode_delta(compress(values, indices, TOP_K, FIXED_POINT_EXPONENT))
+
+def measure_attacks(report: Report) -> None:
+    """Compare the loss under each attack with that of the honest guests alone, who spend the same budget."""
+    rerun = report.arguments.rerun
+    honest_loss = Lab(rerun=rerun).measure_swarm(GUESTS)["loss"]
+    lab = Lab(rerun=rerun, cache="public_run")
+    inputs = GUESTS.describe() | {"attacks": list_constants(sys.modules[__name__])}
+    for attack in Attack:
+        report.begin(attack)
+        result = lab.measure(attack, inputs, partial(lab.train_swarm, GUESTS, partial(Attackers, attack)))
+        note = (
+            f"{GUESTS.workers} further keys {DESCRIPTIONS[attack]}. Their updates: {_describe(result['attacking'])}. "
+            f"The honest ones: {_describe(result['honest'])}"
+        )
+        report.at_most(f"{attack}.loss_ratio", result["loss"] / honest_loss, "times", target=MAX_LOSS_RATIO, note=note)
+
+
+def _describe(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items(), key=lambda item: -item[1]))

@@ -173,7 +173,7 @@ class Lab:
 
         return load_or_measure(self.cache, name, inputs, train_and_time, rerun=self.rerun)
 
-    def train_swarm(self, run: SwarmRun, prepare: Callable[[Task, Swarm], None] | None = None) -> dict[str, Any]:
+    def train_swarm(self, run: SwarmRun, prepare: Callable[[Task, Swarm], object] | None = None) -> dict[str, Any]:
         """Train `run` without the cache. `prepare` may change the swarm first, for example to add attackers."""
         task, private_text = run.setup.make_task(run.preset, self.folder)
         config = task.train_config

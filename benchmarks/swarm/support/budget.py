@@ -15,7 +15,8 @@ import torch
 
 import spikemesh
 from benchmarks.common.datasets import InMemoryDataset
-from benchmarks.swarm.support import emulation
+from benchmarks.swarm.support.emulation import LATENCY_STEPS, Swarm, make_members
+from benchmarks.swarm.support.tasks import Task, initialize_on_text
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer
@@ -28,7 +29,6 @@ INNER_STEPS = 20
 HANG_S = 600.0
 
 NUM_EMULATED_WORKERS = 4
-LATENCY_STEPS = 2.0
 
 
 class Sharing(NamedTuple):
@@ -111,14 +111,17 @@ def measure_extension(num_updates: int = 80, seed: int = 0) -> Extension:
     first_config = train_config.with_num_updates(num_updates)
     doubled_config = train_config.with_num_updates(2 * num_updates)
     corpus = InMemoryDataset.standard_library()
-    model = emulation.initialize_on_text(model_config, corpus.train_text, train_config.seq_len)
-    task = emulation.Task(model, corpus, doubled_config, outer_config, seed)
+    model = initialize_on_text(model_config, corpus.train_text, train_config.seq_len)
+    task = Task(model, corpus, doubled_config, outer_config, seed)
 
-    # Measuring a loss overwrites the task's model, so all workers must take its initial weights first.
-    extended = emulation.stagger(task.make_workers(NUM_EMULATED_WORKERS), train_config.inner_steps)
-    planned = emulation.stagger(task.make_workers(NUM_EMULATED_WORKERS), train_config.inner_steps)
+    def make_swarm() -> Swarm:
+        members = make_members(task.make_workers(NUM_EMULATED_WORKERS), train_config.inner_steps)
+        return Swarm(task.theta0, members, latency=LATENCY_STEPS)
+
+    extended = make_swarm()
+    planned = make_swarm()
     losses = []
-    for volunteers, config in ((extended, first_config), (extended, doubled_config), (planned, doubled_config)):
-        *_, last = emulation.run_swarm(volunteers, config, LATENCY_STEPS)
-        losses.append(nats_to_bits(task.compute_loss(last.theta)))
+    for swarm, config in ((extended, first_config), (extended, doubled_config), (planned, doubled_config)):
+        swarm.run(config)
+        losses.append(nats_to_bits(task.compute_loss(swarm.theta)))
     return Extension(*losses)

@@ -14,9 +14,8 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from benchmarks.swarm.support.emulation import Floats, Task, Volunteer, WeightedDelta, stagger
-from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS
-from spikemesh.diloco.outer import ParameterVector
+from benchmarks.swarm.support.emulation import LATENCY_STEPS, Volunteer, make_members, send
+from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.chunks import WeightsView
@@ -63,14 +62,13 @@ class Outcome(NamedTuple):
 
 def train_apart(task: Task, split: tuple[int, int], shared_rounds: int, rounds_apart: int) -> Recording:
     """Train all workers together for `shared_rounds`, and then the two sides separately."""
-    theta0 = ParameterVector(task.model)[:].copy()
     workers = task.make_workers(sum(split))
-    volunteers = dict(enumerate(stagger(workers, task.train_config.inner_steps), 1))
+    volunteers = dict(enumerate(make_members(workers, task.train_config.inner_steps), 1))
     sides = (range(1, split[0] + 1), range(split[0] + 1, sum(split) + 1))
     updates = _train_group(task, volunteers, shared_rounds)
     for side in sides:
         updates += _train_group(task, {node: volunteers[node] for node in side}, shared_rounds + rounds_apart)
-    return Recording(theta0, sides, shared_rounds, sorted(updates, key=lambda update: update.time))
+    return Recording(task.theta0, sides, shared_rounds, sorted(updates, key=lambda update: update.time))
 
 
 def _train_group(task: Task, group: dict[int, Volunteer], last_round: int) -> list[Published]:
@@ -80,21 +78,17 @@ def _train_group(task: Task, group: dict[int, Volunteer], last_round: int) -> li
     """
     config = task.train_config
     updates = []
-    while unfinished := [node for node in group if group[node].num_steps < last_round * config.inner_steps]:
+    last_step = last_round * config.inner_steps
+    while unfinished := [node for node in group if group[node].worker.learner.step < last_step]:
         node = min(unfinished, key=lambda node: group[node].time + group[node].step_duration)
         volunteer = group[node]
-        volunteer.run_jobs()
-        volunteer.worker.train(1, volunteer.num_steps / config.num_steps)
-        volunteer.num_steps += 1
-        volunteer.time += volunteer.step_duration
-        if volunteer.num_steps % config.inner_steps:
-            continue
-        result = volunteer.end_round(peer_id(node), num_peers=len(group) - 1)
-        updates.append(Published(volunteer.time, node, volunteer.num_steps // config.inner_steps, result))
-        delta = WeightedDelta.decode(result, volunteer.worker.learner.outer.num_coordinates)
-        for other in group.values():
-            arrival_time = volunteer.time if other is volunteer else volunteer.time + LATENCY_STEPS
-            other.inbox.append((arrival_time, peer_id(node), delta))
+        learner = volunteer.worker.learner
+        volunteer.receive()
+        volunteer.take_step(learner.step / config.num_steps)
+        if volunteer.is_round_over:
+            result, _ = volunteer.end_round(num_peers=len(group) - 1)
+            updates.append(Published(volunteer.time, node, learner.step // config.inner_steps, result))
+            send(volunteer.publish(result), list(group.values()), LATENCY_STEPS)
     return updates
 
 

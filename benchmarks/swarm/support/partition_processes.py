@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.model.support.processes import COMMAND, LOCAL, count_rounds, create_run, wait_until
-from benchmarks.swarm.support.emulation import Floats
-from benchmarks.swarm.support.scaling_runs import start_together
+from benchmarks.swarm.support.tasks import Floats
+from benchmarks.swarm.support.together import start_together
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset

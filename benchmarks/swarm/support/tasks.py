@@ -5,7 +5,7 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 import numpy as np
@@ -117,12 +117,12 @@ class Task:
         return held_out_loss(SpikingLM.from_flat(self.model.config, theta), self.corpus.held_out_text)
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class TransformerTask(Task):
     """A `Task` for a transformer, with the product's optimizer, schedule and batches."""
 
     model: Transformer  # type: ignore[assignment]
-    tokenizer: Tokenizer
+    tokenizer: Tokenizer = field(kw_only=True)
 
     def make_worker(self, text: Text, index: int) -> Worker:
         return _TransformerWorker(self, text, seed=1000 * self.seed + index)

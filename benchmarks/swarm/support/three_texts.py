@@ -16,9 +16,9 @@ import torch
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.quality_parts.corpora import WikiText
 from benchmarks.model.support.processes import LOCAL, create_run
-from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Floats
-from benchmarks.swarm.support.scaling_runs import LATENCY_STEPS, start_together
+from benchmarks.swarm.support.emulation import LATENCY_STEPS, Swarm, make_members
+from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text
+from benchmarks.swarm.support.together import start_together
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.loading import read_model_config
 from spikemesh.lm.model import ModelConfig, SpikingLM
@@ -53,14 +53,15 @@ class ThreeTexts:
     def emulate(self, *, is_mixed: bool, slowdown: float) -> float:
         """Return the final loss of an emulated swarm."""
         config, train_config, outer_config = PRESET
-        model = emulation.initialize_on_text(config, self._mixed[0], train_config.seq_len)
-        task = emulation.Task(model, self._corpora[0], train_config, outer_config)
+        model = initialize_on_text(config, self._mixed[0], train_config.seq_len)
+        task = Task(model, self._corpora[0], train_config, outer_config)
         texts = self._mixed if is_mixed else self._sources
-        workers = [task.make_worker(text, index, train_config) for index, text in enumerate(texts)]
-        volunteers = emulation.stagger(workers, train_config.inner_steps)
+        workers = [task.make_worker(text, index) for index, text in enumerate(texts)]
+        volunteers = make_members(workers, train_config.inner_steps)
         volunteers[0].step_duration *= slowdown
-        *_, last = emulation.run_swarm(volunteers, train_config, LATENCY_STEPS)
-        return self._score(model.config, last.theta)
+        swarm = Swarm(task.theta0, volunteers, latency=LATENCY_STEPS)
+        swarm.run(train_config)
+        return self._score(model.config, swarm.theta)
 
     def run_processes(self, slowdown: float) -> tuple[float, list[int]]:
         """Return the final loss of three `spikemesh join` processes, and each one's number of updates."""

@@ -1,0 +1,107 @@
+"""Find how many tokens one tuned worker needs for a given loss.
+
+A loss in the middle of a run says little, because the learning rate has not decayed yet. Each point of the curve is
+therefore a run of its own, with its own decay, batch size and learning rate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Setup
+
+LR_FACTOR = 1.5
+
+MAX_SEARCHED_TOKENS = 1_000_000
+"""Up to this length, a search tunes the batch and the rate. Longer runs try only whether to raise both."""
+
+
+class Setting(NamedTuple):
+    """The batch size, and the learning rate as the setup's own times `LR_FACTOR ** lr_exponent`."""
+
+    batch_size: int
+    lr_exponent: int = 0
+
+    def iter_neighbors(self) -> Iterator[Setting]:
+        yield Setting(2 * self.batch_size, self.lr_exponent)
+        yield Setting(self.batch_size, self.lr_exponent + 1)
+        yield Setting(self.batch_size, self.lr_exponent - 1)
+
+
+class Point(NamedTuple):
+    """The best lone run of one length."""
+
+    num_tokens: int
+    loss: float
+    setting: Setting
+
+
+class LoneCurve:
+    """The loss of one worker against its tokens. It grows by doubling, until it has reached each loss that is asked for.
+
+    Args:
+        first_tokens: The length of the shortest run.
+        overrides: The differences from the setup's options, such as the optimizer.
+        is_tuned: If False, all runs have the setup's batch size and learning rate.
+
+    Attributes:
+        points: The lengths that were measured so far.
+    """
+
+    def __init__(
+        self, lab: Lab, setup: Setup, first_tokens: int, overrides: Overrides | None = None, *, is_tuned: bool = True
+    ) -> None:
+        self._lab = lab
+        self._setup = setup
+        self._first_tokens = first_tokens
+        self._overrides = overrides or {}
+        self._is_tuned = is_tuned
+        self._config = setup.load_preset().train
+        self._losses: dict[tuple[int, Setting], float] = {}
+        self.points: list[Point] = []
+
+    def find_tokens(self, loss: float) -> float:
+        """Return the tokens at which the curve reaches `loss`, interpolated in their logarithm."""
+        while len(self.points) < 2 or self.points[-1].loss > loss:
+            self._add_point()
+        return interpolate_tokens(self.points, loss)
+
+    def get_lr(self, setting: Setting) -> float:
+        return round(self._config.learning_rate * LR_FACTOR**setting.lr_exponent, 5)
+
+    def _add_point(self) -> None:
+        num_tokens = self._first_tokens * 2 ** len(self.points)
+        setting = self.points[-1].setting if self.points else Setting(max(1, self._config.batch_size // 2))
+        if not self._is_tuned:
+            setting = Setting(self._config.batch_size)
+        elif num_tokens <= MAX_SEARCHED_TOKENS:
+            setting = self._search(num_tokens, setting)
+        else:
+            larger = Setting(2 * setting.batch_size, setting.lr_exponent + 1)
+            setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
+        self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
+
+    def _search(self, num_tokens: int, setting: Setting) -> Setting:
+        """Move to a better neighbor until there is none. The best batch only grows with the length of a run."""
+        for neighbor in setting.iter_neighbors():
+            if self._measure(num_tokens, neighbor) < self._measure(num_tokens, setting):
+                return self._search(num_tokens, neighbor)
+        return setting
+
+    def _measure(self, num_tokens: int, setting: Setting) -> float:
+        if (num_tokens, setting) not in self._losses:
+            options = {"train.batch_size": setting.batch_size, "train.learning_rate": self.get_lr(setting)}
+            result = self._lab.measure_alone(self._setup, num_tokens, {**self._overrides, **options})
+            self._losses[num_tokens, setting] = result["loss"]
+        return self._losses[num_tokens, setting]
+
+
+def interpolate_tokens(points: list[Point], loss: float) -> float:
+    """Interpolate between the first point that reaches `loss` and the one before it, or extend the first segment."""
+    index = next(index for index, point in enumerate(points) if index and point.loss <= loss)
+    shorter = points[index - 1]
+    longer = points[index]
+    share = (shorter.loss - loss) / (shorter.loss - longer.loss)
+    return shorter.num_tokens * math.pow(longer.num_tokens / shorter.num_tokens, share)
