@@ -39,7 +39,7 @@ class Point(NamedTuple):
 
 
 class LoneCurve:
-    """The loss of one worker against its tokens. It grows by doubling, until it has reached each loss that is asked for.
+    """The loss of one worker against its tokens. It doubles its length until it has reached the loss in question.
 
     Args:
         first_tokens: The length of the shortest run.
