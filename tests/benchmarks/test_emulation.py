@@ -60,7 +60,9 @@ def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: 
     swarm.run(task.train_config)
     tokens = [(outcome.key, outcome.num_tokens) for outcome in sealer.outcomes]
     assert sorted(tokens[:16]) == [(b"fast", 8 * STEP_TOKENS)] * 8 + [(b"slow", 2 * STEP_TOKENS)] * 8
-    assert task.compute_loss(swarm.theta) < 0.7 * task.compute_loss(task.theta0)
+    first_loss = task.compute_loss(task.theta0)
+    lone_gain = first_loss - task.compute_loss(emulation.train_alone(task))
+    assert first_loss - task.compute_loss(swarm.theta) > 0.3 * lone_gain > 0
 
 
 @pytest.mark.parametrize(("loss", "num_tokens"), [(2.5, 50), (2.0, 100), (1.75, 100 * 2**0.5), (1.4, 400)])

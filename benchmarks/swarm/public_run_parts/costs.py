@@ -250,7 +250,7 @@ def _count_pools_per_seal(num_coordinates: int, pool_bytes: int) -> int:
 
 @contextmanager
 def _open_sealer(tensors: Sequence[TensorSpec], batch_size: int) -> Iterator[Sealer]:
-    """Yield a sealer that has closed one batch, so that its next one starts from a velocity and a remainder."""
+    """Yield a sealer that has closed one batch, so that its next one starts from a remainder."""
     with tempfile.TemporaryDirectory() as folder, Store.open(Path(folder)) as store:
         sealer = Sealer(store, tensors, batch_size)
         sealer.close(sealer.receive_batch(1))

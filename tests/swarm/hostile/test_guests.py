@@ -196,7 +196,7 @@ def test_check_ins_take_no_more_places_than_a_batch_has_and_do_not_lock_a_new_gu
 
 @pytest.mark.parametrize("action", ["ban", "rollback", "retraction"])
 @pytest.mark.parametrize("is_closing", [False, True], ids=["queued", "closing"])
-def test_moderation_drops_waiting_work_and_clears_the_momentum(action: str, is_closing: bool) -> None:
+def test_moderation_drops_waiting_work_and_clears_the_remainder(action: str, is_closing: bool) -> None:
     """The decision arrives while the update waits in the queue, or while its pool is being computed."""
 
     async def scenario(run: Run) -> None:
@@ -204,7 +204,7 @@ def test_moderation_drops_waiting_work_and_clears_the_momentum(action: str, is_c
         sealer = run.admin
         await attacker.wait_for_outcomes([attacker.sign(1)])
         aggregator = sealer.pooler._screening.aggregator
-        assert aggregator.state is not None
+        assert aggregator.remainder is not None
         first_id = next(iter(sealer.ledger.records)).id
         decision = {
             "ban": BanKey(peer_id(FIRST_KEY)),
@@ -227,9 +227,9 @@ def test_moderation_drops_waiting_work_and_clears_the_momentum(action: str, is_c
             await run.cluster.wait_until(lambda: bool(sealer.pooler.queue.waiting), timeout_s=10)
             await sealer.admin.apply(decision[action])
             await run.cluster.clock.sleep(0.01)
-            assert aggregator.state is None
+            assert aggregator.remainder is None
 
-        # A retraction is not about this guest, whose update is lost only if it was mixed with the old momentum.
+        # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
         expected = {
             "ban": Rejection.BANNED,
             "rollback": Rejection.ROLLED_BACK,
@@ -237,6 +237,6 @@ def test_moderation_drops_waiting_work_and_clears_the_momentum(action: str, is_c
         }[action]
         assert await attacker.wait_for_outcomes([record]) == [expected]
         assert run.count_pooled(record.body.signer) == (expected is None)
-        assert (aggregator.state is None) == (expected is not None)
+        assert (aggregator.remainder is None) == (expected is not None)
 
     run_public(scenario)

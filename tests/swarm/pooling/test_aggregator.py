@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from spikemesh.errors import DataUnavailable
 from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta
 from spikemesh.swarm.codec.signs import GROUP_SIZE, STRIDES
-from spikemesh.swarm.pooling import aggregator
+from spikemesh.swarm.pooling import aggregator, outer_step
 from spikemesh.swarm.pooling.aggregator import Submitted
 from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, OVERSIZED_RATIO
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
@@ -25,11 +26,13 @@ LARGE_RATIO = 0.75 * OVERSIZED_RATIO
 
 
 def find_step(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
-    """Close `batch` without momentum, and return the step [A]."""
-    run.sealer.clear_state()
-    run.close(batch, **options)
-    assert run.sealer.state is not None
-    return run.sealer.state.velocity[:]
+    """Close `batch` without a remainder, and return the outer step [A] at the outer learning rate 1."""
+    run.sealer.clear_remainder()
+    start = run.theta
+    with mock.patch.object(outer_step, "compute_outer_lr", lambda _: 1.0):
+        run.close(batch, **options)
+    assert run.sealer.remainder is not None
+    return run.theta - start + run.sealer.remainder[:]
 
 
 def find_factors(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
@@ -224,7 +227,7 @@ def test_a_pool_is_withheld_if_it_raises_the_loss_by_well_more_than_noise(
     run.close(run.submit_all(range(3)))
     closed = run.close(run.submit_all(range(3)))
     assert closed.rejections == (Rejection.WITHHELD if is_withheld else None,) * 3
-    assert (not closed.entries) == (run.sealer.state is None) == is_withheld
+    assert (not closed.entries) == (run.sealer.remainder is None) == is_withheld
 
 
 def test_a_gradient_that_is_not_finite_costs_no_reputation() -> None:
@@ -236,17 +239,17 @@ def test_a_gradient_that_is_not_finite_costs_no_reputation() -> None:
     assert sealer.guests == guests
 
 
-# --- The state
+# --- The remainder
 
 
 @pytest.mark.parametrize("is_cleared", [True, False])
-def test_only_the_state_carries_earlier_batches_into_a_pool(is_cleared: bool) -> None:
+def test_only_the_remainder_carries_earlier_batches_into_a_pool(is_cleared: bool) -> None:
     def compute_second_pool(first_guests: range) -> bytes:
         run = ToyRun()
         batch = run.submit_all(range(4))
         run.close(run.submit_all(first_guests))
         if is_cleared:
-            run.sealer.clear_state()
+            run.sealer.clear_remainder()
         return bytes(run.close(batch).delta)
 
     assert (compute_second_pool(range(10, 12)) == compute_second_pool(range(20, 25))) == is_cleared
@@ -290,8 +293,8 @@ def test_the_result_does_not_depend_on_tiles_or_files(monkeypatch: pytest.Monkey
         start = run.theta
         for _ in range(2):
             closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=4), run.submit(4, -run.train())])
-        assert run.sealer.state is not None
-        return run.sealer.state.velocity[:], run.theta - start, closed.rejections
+        assert run.sealer.remainder is not None
+        return run.theta - start + run.sealer.remainder[:], run.theta - start, closed.rejections
 
     expected = compute_outcome()
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)

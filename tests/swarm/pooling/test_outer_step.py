@@ -1,4 +1,4 @@
-"""Tests for a sealer's outer optimizer: orthogonalization, momentum and the remainder.
+"""Tests for a sealer's outer optimizer: orthogonalization and the remainder.
 
 Shape letters: A is the number of parameters, and R and C are the rows and columns of a matrix.
 """
@@ -19,7 +19,6 @@ from spikemesh.swarm.pooling.outer_step import (
     MAX_OUTER_LR,
     MAX_PLAIN_OUTER_LR,
     MIN_MATRIX_SIDE,
-    MOMENTUM,
     OuterStep,
     compute_outer_lr,
     orthogonalize,
@@ -108,24 +107,21 @@ def compute_reference_step(mean: Floats, num_workers: int) -> tuple[np.ndarray, 
 
 
 @pytest.mark.parametrize(("num_workers", "fraction"), [(1, 0.45), (200, 0.15), (8, 1.0)])
-def test_the_pools_and_the_remainder_add_up_to_the_nesterov_steps(num_workers: int, fraction: float) -> None:
+def test_the_pools_and_the_remainder_add_up_to_the_steps(num_workers: int, fraction: float) -> None:
     multipliers = [LrMultiplier(slice(0, 70), 3.0), LrMultiplier(slice(500, 900), 0.02)]
     outer = make_outer(multipliers=multipliers)
-    state = None
-    velocity = np.zeros(SIZE)
+    remainder = None
     expected = np.zeros(SIZE)
     published = np.zeros(SIZE)
     for seed in range(5):
         mean = draw(seed, SIZE) * np.linspace(0.002, 0.01, SIZE, dtype=np.float32)  # Each block has its own norm.
-        pool, state = outer.compute_pool(mean, state, num_workers=num_workers, fraction=fraction)
+        pool, remainder = outer.compute_pool(mean, remainder, num_workers=num_workers, fraction=fraction)
         published += to_dense(pool, SIZE)
 
         step, rates = compute_reference_step(mean, num_workers)
-        velocity = MOMENTUM * velocity + step
-        expected += rates * (step + MOMENTUM * velocity)
+        expected += rates * step
         factors = multiply_by_lr(np.ones(SIZE, np.float32), slice(0, SIZE), multipliers)
-        np.testing.assert_allclose(state.velocity[:], velocity, atol=1e-6)
-        np.testing.assert_allclose(published / factors + state.remainder[:], expected, atol=1e-5)
+        np.testing.assert_allclose(published / factors + remainder[:], expected, atol=1e-5)
 
 
 def test_a_tensor_with_a_low_learning_rate_gets_its_share_of_a_pool() -> None:
@@ -137,18 +133,18 @@ def test_a_tensor_with_a_low_learning_rate_gets_its_share_of_a_pool() -> None:
 def test_frozen_tensors_never_change() -> None:
     frozen = slice(0, 70 + 3 * SIDE * 2 * SIDE)
     outer = make_outer(multipliers=[LrMultiplier(frozen, 0.0)])
-    state = None
+    remainder = None
     for seed in range(3):
-        pool, state = outer.compute_pool(0.01 * draw(seed, SIZE), state, num_workers=4, fraction=0.45)
+        pool, remainder = outer.compute_pool(0.01 * draw(seed, SIZE), remainder, num_workers=4, fraction=0.45)
         changes = to_dense(pool, SIZE)
         assert changes.any() and not changes[frozen].any()
 
 
 def test_a_step_beyond_the_range_of_a_delta_waits_in_the_remainder() -> None:
     outer = make_outer([make_spec("gains", 64)])
-    pool, state = outer.compute_pool(np.full(64, 100, np.float32), None, num_workers=1, fraction=1.0)
-    expected = min(LONE_OUTER_LR, MAX_PLAIN_OUTER_LR) * (1 + MOMENTUM) * 100
-    np.testing.assert_allclose(to_dense(pool, 64) + state.remainder[:], expected, rtol=1e-5)
+    pool, remainder = outer.compute_pool(np.full(64, 100, np.float32), None, num_workers=1, fraction=1.0)
+    expected = min(LONE_OUTER_LR, MAX_PLAIN_OUTER_LR) * 100
+    np.testing.assert_allclose(to_dense(pool, 64) + remainder[:], expected, rtol=1e-5)
 
 
 def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,7 +155,7 @@ def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch
     def add_up_steps() -> np.ndarray:
         first_pool, first = outer.compute_pool(0.01 * draw(0, size), None, num_workers=4, fraction=0.15)
         second_pool, second = outer.compute_pool(0.01 * draw(1, size), first, num_workers=4, fraction=0.15)
-        return to_dense(first_pool, size) + to_dense(second_pool, size) + second.remainder[:]
+        return to_dense(first_pool, size) + to_dense(second_pool, size) + second[:]
 
     expected = add_up_steps()
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)

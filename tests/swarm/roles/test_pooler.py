@@ -360,7 +360,7 @@ def test_guest_is_warned_while_its_update_does_not_get_through() -> None:
 
 
 @pytest.mark.long
-def test_discarded_branch_takes_the_momentum_with_it() -> None:
+def test_discarded_branch_takes_the_remainder_with_it() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0)
         second = await add_second_sealer(mesh, model)
@@ -372,11 +372,11 @@ def test_discarded_branch_takes_the_momentum_with_it() -> None:
         await guest.train(40)
         await mesh.train(0, 60)
         aggregator = second.pooler._screening.aggregator
-        assert aggregator.state is not None
+        assert aggregator.remainder is not None
         mesh.split()
         await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
         await mesh.clock.sleep(1)
-        assert aggregator.state is None
+        assert aggregator.remainder is None
 
     run_public(scenario)
 

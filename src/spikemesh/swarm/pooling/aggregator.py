@@ -21,7 +21,7 @@ from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, OVE
 from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.swarm.pooling.outer_step import OuterState, OuterStep, WeightedSum
+from spikemesh.swarm.pooling.outer_step import OuterStep, WeightedSum
 from spikemesh.swarm.pooling.reputations import Reputations
 from spikemesh.swarm.pooling.screening import MAX_SCORE, LossRise, Measurement, Slopes
 from spikemesh.utils.coordinates import TensorSpec, Vector
@@ -117,7 +117,7 @@ class Aggregator:
         scratch_folder: Where large temporary files go.
 
     Attributes:
-        state: The momentum, and the part of earlier batches that no pool has published yet. None stands for zeros.
+        remainder: The part [A] of earlier batches that no pool has published yet. None stands for zeros.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Aggregator:
         self._norms = RecentNorms()
         self._rise = LossRise()
         self._reputations = Reputations()  # Other threads read it, so it is replaced instead of changed.
-        self.state: OuterState | None = None
+        self.remainder: Vector | None = None
 
     def observe(self, update: Update, delta: PackedDelta | None, *, is_own: bool) -> None:
         """Learn from an update that counts in the run: its workers and their reputations, and its delta's fingerprint.
@@ -202,17 +202,17 @@ class Aggregator:
         delta: Blob = b""
         loss_change = None
         if used:
-            pool, state = self._compute_pool(used, norms.typical, num_sealers, self.state)
+            pool, remainder = self._compute_pool(used, norms.typical, num_sealers, self.remainder)
             before, after = self._model.compare_losses(theta, self._apply(theta, pool))
             rise = self._rise.add(before, after)
             if rise is None:
                 _withhold(used, reputations)
-                self.state = None
+                self.remainder = None
             else:
                 entries = _list_entries(used, reputations)
                 delta = pool
                 loss_change = float(np.mean(after - before))
-                self.state = state
+                self.remainder = remainder
                 self._rise = rise
 
         for candidate in candidates:
@@ -225,9 +225,9 @@ class Aggregator:
         rejections = tuple(candidate.rejection for candidate in candidates)
         return ClosedBatch(entries=entries, delta=delta, loss_change=loss_change, rejections=rejections)
 
-    def clear_state(self) -> None:
-        """Forget the momentum and the remainder, so that no later pool holds a part of the earlier batches."""
-        self.state = None
+    def clear_remainder(self) -> None:
+        """Forget the remainder, so that no later pool holds a part of the earlier batches."""
+        self.remainder = None
 
     def _reject_copies(self, candidates: Sequence[_Candidate], reputations: Reputations) -> None:
         """Reject repeated work. That costs no reputation, because the copier may have been faster than its source."""
@@ -277,8 +277,8 @@ class Aggregator:
         return replace(norms, is_large_better=bool(with_large.mean() < with_small.mean()))
 
     def _compute_pool(
-        self, used: Sequence[_Candidate], typical_norm: float, num_sealers: int, previous: OuterState | None
-    ) -> tuple[Blob, OuterState]:
+        self, used: Sequence[_Candidate], typical_norm: float, num_sealers: int, previous: Vector | None
+    ) -> tuple[Blob, Vector]:
         """Clip and average the updates. Their tokens give them no weight, because more steps make a larger update."""
         num_workers = self._workers.count_with([candidate.key for candidate in used], num_sealers)
         max_norm = MAX_NORM_RATIO * typical_norm

@@ -1,15 +1,13 @@
 """A sealer's outer optimizer, which turns the mean of its guests' updates into a pool.
 
-    step       = the mean, with each matrix orthogonalized
-    velocity   = MOMENTUM * velocity + step
-    remainder += outer_lr * (step + MOMENTUM * velocity)
+    remainder += outer_lr * (the mean, with each matrix orthogonalized)
     pool       = quantize(the top k values of remainder)
     remainder -= pool
 
 A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
 together is small beside them. Orthogonalizing gives all directions the same size, as Muon does for a gradient (IsoLoCo,
-arXiv 2607.03011). The momentum is Nesterov's, and the *remainder* is error feedback (Stich et al. 2018). Decision 079
-has the experiments.
+arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
+`diloco.outer.step`), and more of it here gained nothing. Decision 079 has the experiments.
 
 All vectors here are *relative*: each value is divided by its learning-rate multiplier, as in a guest's update.
 
@@ -22,7 +20,6 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -33,17 +30,14 @@ from spikemesh.utils.files.scratch import Blob, Scratch
 
 Floats = npt.NDArray[np.float32]
 
-MOMENTUM = 0.4
-"""It is low, because each guest adds momentum of its own (see `diloco.outer.step`)."""
+LONE_OUTER_LR = 0.85
+"""A guest trains on while its pool travels, and so learns a part of its last update a second time."""
 
-LONE_OUTER_LR = 0.5
-"""A guest trains on while its pool travels, and so learns much of its last update a second time."""
-
-MAX_OUTER_LR = 2.0
+MAX_OUTER_LR = 3.4
 """The outer learning rate of 64 workers, the largest swarm whose loss has been measured."""
 
-MAX_PLAIN_OUTER_LR = 0.7
-"""The limit for tensors that are not orthogonalized, such as gains. All guests make the same changes to those."""
+MAX_PLAIN_OUTER_LR = 1.6
+"""The limit for other tensors than matrices. A gain that every guest corrects in full would oscillate from 2 on."""
 
 MIN_MATRIX_SIDE = 16
 """A tensor with a shorter side, such as the kernel of a convolution per channel, is not treated as a matrix."""
@@ -51,8 +45,8 @@ MIN_MATRIX_SIDE = 16
 DAMPING = 1e-3
 """Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
 
-STATE_BYTES = 8
-"""The size of an `OuterState`, per parameter. A sealer has two of them while it closes a batch."""
+REMAINDER_BYTES = 4
+"""The size of a remainder, per parameter. A sealer has two of them while it closes a batch."""
 
 
 def compute_outer_lr(num_workers: int) -> float:
@@ -93,16 +87,9 @@ class ScratchVector:
         self._scratch.write(self.dtype.itemsize * span.start, values.data)
 
 
-class OuterState(NamedTuple):
-    """What a sealer carries from one pool to the next. Both vectors [A] hold work that no pool has published yet."""
-
-    velocity: Vector
-    remainder: Vector
-
-
 @dataclass(frozen=True, kw_only=True)
 class OuterStep:
-    """Computes pools, tile by tile and matrix by matrix, so that its memory does not grow with the model.
+    """Computes pools, tile by tile and matrix by matrix, so that it needs memory only for the largest matrix.
 
     Attributes:
         tensors: The layout of the vector. The last two axes of a tensor are its matrices, so a block-sparse matrix is
@@ -120,35 +107,30 @@ class OuterStep:
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def compute_pool(
-        self, mean: Vector, previous: OuterState | None, *, num_workers: int, fraction: float
-    ) -> tuple[Blob, OuterState]:
-        """Return the encoded delta of a pool, and the next state.
+        self, mean: Vector, previous: Vector | None, *, num_workers: int, fraction: float
+    ) -> tuple[Blob, Vector]:
+        """Return the encoded delta of a pool, and the next remainder [A].
 
         Args:
             mean: The sum [A] of this sealer's updates, divided by `num_workers`.
-            previous: The state after the last pool, which stays unchanged. None stands for zeros.
+            previous: The remainder [A] after the last pool, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.
             fraction: The fraction of the coordinates that the pool changes.
         """
-        velocity = ScratchVector(self.num_coordinates, self.scratch_folder)
         remainder = ScratchVector(self.num_coordinates, self.scratch_folder)
         for span in iter_tiles(self.num_coordinates):
-            velocity[span] = mean[span]  # Whole tiles are the cheapest to add up. The next loop replaces them.
+            remainder[span] = mean[span]  # Whole tiles are the cheapest to add up. The next loop replaces them.
 
+        outer_lr = compute_outer_lr(num_workers)
         for span, matrix_shape in self._iter_parts():
-            step = velocity[span]
-            outer_lr = compute_outer_lr(num_workers)
             if matrix_shape is None:
-                outer_lr = min(outer_lr, MAX_PLAIN_OUTER_LR)
+                step = np.float32(min(outer_lr, MAX_PLAIN_OUTER_LR)) * remainder[span]
             else:
-                step = orthogonalize(step.reshape(matrix_shape)).ravel()
-            new_velocity = step if previous is None else np.float32(MOMENTUM) * previous.velocity[span] + step
-            change = np.float32(outer_lr) * (step + np.float32(MOMENTUM) * new_velocity)
-            velocity[span] = new_velocity
-            remainder[span] = change if previous is None else previous.remainder[span] + change
+                step = np.float32(outer_lr) * orthogonalize(remainder[span].reshape(matrix_shape)).ravel()
+            remainder[span] = step if previous is None else previous[span] + step
 
         tiles = self._extract_tiles(remainder, fraction)
-        return encode_tiles(tiles, self.num_coordinates, self.scratch_folder), OuterState(velocity, remainder)
+        return encode_tiles(tiles, self.num_coordinates, self.scratch_folder), remainder
 
     def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
         """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""

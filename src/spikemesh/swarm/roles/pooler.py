@@ -41,7 +41,7 @@ MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 
 
 class _Moderation(NamedTuple):
-    """The facts whose change means that the momentum and the remainder may hold work which must no longer count."""
+    """The facts whose change means that the remainder may hold work which must no longer count."""
 
     banned: Set[bytes]
     reset: ResetRef
@@ -145,7 +145,7 @@ class Pooler:
         old = self._moderation
         self._moderation = self._read_moderation()
         if self._moderation != old:
-            await context.offload(screening.aggregator.clear_state)
+            await context.offload(screening.aggregator.clear_remainder)
         # The guests have trained on this sealer's model, so their work is lost with its branch.
         is_discarded = self._moderation.num_discarded > old.num_discarded
         for queued in list(self.queue.waiting.values()):
@@ -209,7 +209,7 @@ class Pooler:
             if closed.entries:
                 has_published = await context.admission.change(self._publish, closed, replica.records)
                 if not has_published:
-                    await context.offload(screening.aggregator.clear_state)
+                    await context.offload(screening.aggregator.clear_remainder)
 
         self._has_batch_failed = False
         for queued, rejection in zip(batch, rejections, strict=True):
