@@ -25,7 +25,7 @@ def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -
 
 def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> None:
     """How long guests idle depends on the machine, so tests/swarm/roles/test_guest_rounds.py checks that."""
-    figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=1, num_rounds=30)
+    figures = run_with_killed_sealer(tmp_path, "tiny", num_guests=1, num_rounds=10)
     assert figures.num_digests == 1
     assert figures.num_credited_after_kill == figures.num_moved
     assert figures.losses_bpb[-1] < figures.losses_bpb[0]

@@ -127,6 +127,17 @@ def test_text_never_includes_the_validation_set(tmp_path: Path, has_split: bool)
     assert not np.array_equal(first, second), "the places are secret"
 
 
+def test_only_a_public_run_can_set_the_length_of_rounds(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "data.jsonl", range(200))
+    options = {"data": data, "preset": "tiny", "overrides": {"outer.round_s": 30}}
+    spikemesh.create(tmp_path / "public", public=True, **options)
+    assert RunFolder(tmp_path / "public").read_genesis().round_s == 30
+    with pytest.raises(ValueError, match=r"outer\.round_s"):
+        spikemesh.create(tmp_path / "private", **options)
+    with pytest.raises(ValueError, match=r"outer\.round_s"):
+        spikemesh.create(tmp_path / "private", init_from=tmp_path / "public")
+
+
 def test_only_a_sealer_needs_text_and_torch_at_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_rows(tmp_path / "data.jsonl", range(200))
     genesis = create_public_run(tmp_path / "run", data)

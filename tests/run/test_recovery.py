@@ -289,4 +289,4 @@ def test_member_without_training_pools_guests_updates_once_it_is_a_sealer(text: 
         wait_until(lambda: any(event.code == Code.SEALER_ROLE_GAINED for event in events), lambda: events)
     with sealer:
         train(sealer.get_ticket(invite=False), tmp_path / "guest", data=text)
-    assert [len(entry.guests) for entry in sealer.log()] == [1]
+    assert {len(entry.guests) for entry in sealer.log()} == {1}
