@@ -109,12 +109,13 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
     changed[0] |= {"max_event": 7}  # the default is the largest value
     changed[1] |= {"optimizer": "muon"}
+    changed[2] |= {"round_s": 30.0}
     changes = [
         f"--set={section}.{name}={json.dumps(value)}"
         for section, values in zip(("model", "train", "outer"), changed, strict=True)
         for name, value in values.items()
     ]
-    assert run("init", tmp_path / "run", "--preset", "tiny", "--data", text, *changes)[0] == 0
+    assert run("init", tmp_path / "run", "--public", "--preset", "tiny", "--data", text, *changes)[0] == 0
     genesis = RunFolder(tmp_path / "run").read_genesis()
     assert [genesis.model, genesis.train, genesis.outer] == changed
     assert all(old[name] != new[name] for old, new in zip(sections, changed, strict=True) for name in old)

@@ -169,7 +169,7 @@ def test_key_that_ignores_its_due_time_gets_one_update_into_each_pool() -> None:
             seq += receipt.state != "later"
             await run.cluster.clock.sleep(0.1)
         assert run.admin.context.is_established(peer_id(FIRST_KEY))
-        assert run.count_pooled() == 6 and run.admin.pooler.queue.num_updates <= 1
+        assert [entry.seq for pool in run.list_pools() for entry in pool.pool or ()] == [1, 2, 3, 4, 5, 6]
 
     run_public(scenario)
 

@@ -213,10 +213,10 @@ class Pooler:
 
         self._has_batch_failed = False
         for queued, rejection in zip(batch, rejections, strict=True):
-            verdict = rejection
+            reason = rejection
             if rejection is None and not has_published:
-                verdict = find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD
-            self.queue.judge(queued.update, verdict)
+                reason = find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD
+            self.queue.judge(queued.update, reason)
         num_used = rejections.count(None) if has_published else 0
         text = f"closed a batch of {len(batch)} updates from guests, and used {num_used}"
         context.events.emit(Notice.debug(Code.BATCH_CLOSED, text, num_updates=len(batch), num_used=num_used))
