@@ -24,6 +24,10 @@ class Setting(NamedTuple):
     batch_size: int
     lr_exponent: int = 0
 
+    def to_overrides(self, setup: Setup) -> Overrides:
+        learning_rate = setup.load_preset().train.learning_rate * LR_FACTOR**self.lr_exponent
+        return {"train.batch_size": self.batch_size, "train.learning_rate": round(learning_rate, 5)}
+
     def iter_neighbors(self) -> Iterator[Setting]:
         yield Setting(2 * self.batch_size, self.lr_exponent)
         yield Setting(self.batch_size, self.lr_exponent + 1)
@@ -43,22 +47,30 @@ class LoneCurve:
 
     Args:
         first_tokens: The length of the shortest run.
+        first_setting: Where the tuning of that run begins.
         overrides: The differences from the setup's options, such as the optimizer.
-        is_tuned: If False, all runs have the setup's batch size and learning rate.
+        is_tuned: If False, all runs have the first setting.
 
     Attributes:
         points: The lengths that were measured so far.
     """
 
     def __init__(
-        self, lab: Lab, setup: Setup, first_tokens: int, overrides: Overrides | None = None, *, is_tuned: bool = True
+        self,
+        lab: Lab,
+        setup: Setup,
+        first_tokens: int,
+        first_setting: Setting,
+        *,
+        overrides: Overrides | None = None,
+        is_tuned: bool = True,
     ) -> None:
         self._lab = lab
         self._setup = setup
         self._first_tokens = first_tokens
+        self._first_setting = first_setting
         self._overrides = overrides or {}
         self._is_tuned = is_tuned
-        self._config = setup.load_preset().train
         self._losses: dict[tuple[int, Setting], float] = {}
         self.points: list[Point] = []
 
@@ -68,17 +80,12 @@ class LoneCurve:
             self._add_point()
         return interpolate_tokens(self.points, loss)
 
-    def get_lr(self, setting: Setting) -> float:
-        return round(self._config.learning_rate * LR_FACTOR**setting.lr_exponent, 5)
-
     def _add_point(self) -> None:
         num_tokens = self._first_tokens * 2 ** len(self.points)
-        setting = self.points[-1].setting if self.points else Setting(max(1, self._config.batch_size // 2))
-        if not self._is_tuned:
-            setting = Setting(self._config.batch_size)
-        elif num_tokens <= MAX_SEARCHED_TOKENS:
+        setting = self.points[-1].setting if self.points else self._first_setting
+        if self._is_tuned and num_tokens <= MAX_SEARCHED_TOKENS:
             setting = self._search(num_tokens, setting)
-        else:
+        elif self._is_tuned:
             larger = Setting(2 * setting.batch_size, setting.lr_exponent + 1)
             setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
         self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
@@ -92,7 +99,7 @@ class LoneCurve:
 
     def _measure(self, num_tokens: int, setting: Setting) -> float:
         if (num_tokens, setting) not in self._losses:
-            options = {"train.batch_size": setting.batch_size, "train.learning_rate": self.get_lr(setting)}
+            options = setting.to_overrides(self._setup)
             result = self._lab.measure_alone(self._setup, num_tokens, {**self._overrides, **options})
             self._losses[num_tokens, setting] = result["loss"]
         return self._losses[num_tokens, setting]

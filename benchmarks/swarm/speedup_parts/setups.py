@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.model.support.baselines import Shape
-from benchmarks.swarm.speedup_parts.runs import Setup
+from benchmarks.swarm.speedup_parts.runs import Setup, SwarmRun
 
 SHORT = Setup(name="short", text="dictionary", overrides={"model.num_layers": 1, "train.inner_steps": 11}, rounds=20)
 """`nano` with one block and rounds of half the length, which a CPU trains with 64 workers in a few minutes."""
@@ -24,3 +24,8 @@ TRANSFORMER = Setup(
     rounds=240,
     shape=Shape(vocab_size=512, width=64, hidden=160, num_layers=3, num_heads=2, qk_norm=True),
 )
+
+MUON = {"train.optimizer": "muon"}
+
+SHORT_MEMBERS = SwarmRun(setup=SHORT, workers=16, sealers=0, delay=0.1, overrides=MUON)
+"""Members send the largest quarter of their changes. An update reaches the others in about one step."""

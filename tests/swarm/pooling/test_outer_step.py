@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 from spikemesh.swarm.pooling.outer_step import (
     DAMPING,
-    LONE_OUTER_LR,
     MAX_OUTER_LR,
     MAX_PLAIN_OUTER_LR,
     MIN_MATRIX_SIDE,
@@ -87,7 +86,7 @@ def test_a_vanishing_matrix_stays_finite_and_small(value: float) -> None:
 def test_the_outer_learning_rate_grows_with_the_workers_up_to_a_limit() -> None:
     rates = [compute_outer_lr(num_workers) for num_workers in range(1, 5000)]
     assert rates == sorted(rates)
-    assert (rates[0], rates[-1]) == (LONE_OUTER_LR, MAX_OUTER_LR)
+    assert (rates[0], rates[-1]) == (1, MAX_OUTER_LR)
 
 
 def compute_reference_step(mean: Floats, num_workers: int) -> tuple[np.ndarray, np.ndarray]:
@@ -143,8 +142,7 @@ def test_frozen_tensors_never_change() -> None:
 def test_a_step_beyond_the_range_of_a_delta_waits_in_the_remainder() -> None:
     outer = make_outer([make_spec("gains", 64)])
     pool, remainder = outer.compute_pool(np.full(64, 100, np.float32), None, num_workers=1, fraction=1.0)
-    expected = min(LONE_OUTER_LR, MAX_PLAIN_OUTER_LR) * 100
-    np.testing.assert_allclose(to_dense(pool, 64) + remainder[:], expected, rtol=1e-5)
+    np.testing.assert_allclose(to_dense(pool, 64) + remainder[:], 100, rtol=1e-5)
 
 
 def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,8 +66,8 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     ] = "adamw"
     muon_step_rms: Annotated[
         float, Meta(ge=0, le=1, description="Root mean square of Muon's step, as a fraction of the matrix's LR.")
-    ] = 0.25
-    """The default is about the size of AdamW's steps at `beta1 = 0.9`, so both optimizers suit the same LR."""
+    ] = 0.5
+    """With the default, both optimizers suit the same LR. Half of it lost to AdamW, alone and in a swarm."""
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="Momentum of Muon and AdamW.")] = 0.9
     swarm_beta1: Annotated[
         float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")

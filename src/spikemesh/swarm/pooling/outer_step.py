@@ -30,10 +30,7 @@ from spikemesh.utils.files.scratch import Blob, Scratch
 
 Floats = npt.NDArray[np.float32]
 
-LONE_OUTER_LR = 0.85
-"""A guest trains on while its pool travels, and so learns a part of its last update a second time."""
-
-MAX_OUTER_LR = 3.4
+MAX_OUTER_LR = 4.0
 """The outer learning rate of 64 workers, the largest swarm whose loss has been measured."""
 
 MAX_PLAIN_OUTER_LR = 1.6
@@ -51,7 +48,7 @@ REMAINDER_BYTES = 4
 
 def compute_outer_lr(num_workers: int) -> float:
     """Return the outer learning rate. More workers average out more noise, so they can take longer steps."""
-    return min(LONE_OUTER_LR * math.cbrt(num_workers), MAX_OUTER_LR)
+    return min(math.cbrt(num_workers), MAX_OUTER_LR)
 
 
 def orthogonalize(matrix: Floats) -> Floats:

@@ -1,0 +1,164 @@
+"""Measure how many workers a swarm is worth.
+
+The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss, over the swarm's time. All steps count
+as equally long, and waiting counts as time. The swarms are emulated with the product's worker and sealer code. Guests
+have three sealers that screen them, and each pool arrives a quarter of a round late. The parts are:
+
+    short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (25 CPU minutes)
+    spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (50 minutes)
+    transformer          the same with a transformer (35 minutes)
+    SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
+    SETUP.mixed          32 guests with speeds from 1 to 8, a quarter of whom is replaced every 20 rounds
+    short.late           16 guests whose pools arrive a whole round late
+    processes            six real guest processes, against their emulation (5 minutes)
+
+Finished runs are cached in benchmarks/results/speedup, so an interrupted benchmark resumes, and two processes can work
+on different parts. With --commit, the plot benchmarks/results/speedup.svg is drawn again.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from benchmarks.common.cache import add_rerun_option
+from benchmarks.common.report import RESULTS, Report
+from benchmarks.swarm.speedup_parts.plot import plot_speedups
+from benchmarks.swarm.speedup_parts.processes import measure_processes
+from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
+from benchmarks.swarm.speedup_parts.runs import Lab, Result, Setup, SwarmRun
+from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER
+from spikemesh.swarm.codec import Rejection
+
+LONG_TARGETS = {1: 0.8, 4: 2.8, 32: 11.0}
+MIN_MIXED_SHARE = 0.8
+MIN_USED_PERCENT = 95
+BPB = "bits per byte"
+
+
+def make_adamw_curve(lab: Lab, setup: Setup) -> LoneCurve:
+    """Return the reference. Its first run is half as long as one worker's part of a swarm."""
+    return LoneCurve(lab, setup, setup.worker_tokens // 2, Setting(batch_size=2))
+
+
+def get_largest_swarm(setup: Setup) -> SwarmRun:
+    return SwarmRun(setup=setup, workers=64 if setup is SHORT else 32)
+
+
+def compute_speedup(result: Result, curve: LoneCurve) -> float:
+    return curve.find_tokens(result["loss"]) / result["time_tokens"]
+
+
+def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve, target: float | None = None) -> float:
+    """Report a swarm's loss, its speedup and the share of its updates that were used. Return the speedup."""
+    report.begin(run.name)
+    result = lab.measure_swarm(run)
+    note = f"{result['num_parameters']:,} parameters; {result['date']}, {result['cpu']}"
+    report.record(f"{run.name}.loss", result["loss"], BPB, note=note)
+    speedup = compute_speedup(result, curve)
+    report.at_least(f"{run.name}.speedup", speedup, "times", target=target, note="over one tuned AdamW worker")
+    if counts := result["honest"]:
+        num_in_time = sum(counts.values()) - counts.get(Rejection.FINISHED, 0)
+        note = f"of the updates that arrived before the budget was spent: {counts}"
+        used_percent = 100 * counts.get("used", 0) / num_in_time
+        report.at_least(f"{run.name}.used", used_percent, "%", target=MIN_USED_PERCENT, note=note)
+    return speedup
+
+
+def report_curve(report: Report, name: str, setup: Setup, curve: LoneCurve) -> None:
+    for point in curve.points:
+        note = ", ".join(f"{key} = {value}" for key, value in point.setting.to_overrides(setup).items())
+        report.record(f"{name}.tokens{point.num_tokens}", point.loss, BPB, note=note)
+
+
+def measure_short(report: Report, lab: Lab) -> None:
+    tuned = make_adamw_curve(lab, SHORT)
+    preset_setting = Setting(SHORT.load_preset().train.batch_size)
+    untuned = LoneCurve(lab, SHORT, SHORT.worker_tokens, preset_setting, is_tuned=False)
+    guests = [SwarmRun(setup=SHORT, workers=workers) for workers in (4, 16, 64)]
+    targets = {"guests64": 6.5, "members16": 5.0}
+    for run in (*guests, SHORT_MEMBERS):
+        report_swarm(report, lab, run, tuned)
+        speedup = compute_speedup(lab.measure_swarm(run), untuned)
+        note = "over one AdamW worker with the preset's batch and learning rate"
+        report.at_least(f"{run.name}.over_preset", speedup, "times", target=targets.get(run.name), note=note)
+    report_curve(report, "adamw", SHORT, tuned)
+    report_curve(report, "preset", SHORT, untuned)
+
+
+def measure_long(setup: Setup, report: Report, lab: Lab) -> None:
+    curve = make_adamw_curve(lab, setup)
+    for workers, target in LONG_TARGETS.items():
+        report_swarm(report, lab, SwarmRun(setup=setup, workers=workers), curve, target)
+    report_curve(report, "adamw", setup, curve)
+
+
+def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
+    swarm = get_largest_swarm(setup)
+    result = lab.measure_swarm(swarm)
+    adamw = make_adamw_curve(lab, setup)
+    adamw_speedup = compute_speedup(result, adamw)
+
+    # Only the lengths near the swarm's loss matter, so Muon's tuning begins at a point of AdamW's curve.
+    first = adamw.points[-3]
+    muon = LoneCurve(lab, setup, first.num_tokens, first.setting, overrides=MUON)
+    muon_speedup = compute_speedup(result, muon)
+    note = f"over the better of the lone workers: {adamw_speedup:.1f} over AdamW, and {muon_speedup:.1f} over Muon"
+    report.record(f"{swarm.name}.over_best", min(adamw_speedup, muon_speedup), "times", note=note)
+    report_curve(report, "muon", setup, muon)
+
+    # A cluster takes as many steps as the swarm's workers, each on all their batches, and never waits.
+    name = f"cluster{swarm.workers}"
+    report.begin(name)
+    setting = Setting(swarm.workers * setup.load_preset().train.batch_size, lr_exponent=2)
+    loss = lab.measure_alone(setup, swarm.workers * setup.worker_tokens, setting.to_overrides(setup))["loss"]
+    report.record(f"{name}.loss", loss, BPB, note="synchronous data-parallel AdamW")
+    speedup = adamw.find_tokens(loss) / setup.worker_tokens
+    report.record(f"{name}.speedup", speedup, "times", note="over one tuned AdamW worker")
+
+
+def measure_mixed(setup: Setup, report: Report, lab: Lab) -> None:
+    curve = make_adamw_curve(lab, setup)
+    equal = get_largest_swarm(setup)
+    mixed = replace(equal, is_mixed=True, label="mixed")
+    share = report_swarm(report, lab, mixed, curve) / compute_speedup(lab.measure_swarm(equal), curve)
+    note = "of the speedup of equal guests who stay, at the same total speed"
+    report.at_least(f"{mixed.name}.share", share, "fraction", target=MIN_MIXED_SHARE, note=note)
+
+
+def measure_late(report: Report, lab: Lab) -> None:
+    report_swarm(report, lab, SwarmRun(setup=SHORT, workers=16, delay=1.0, label="late"), make_adamw_curve(lab, SHORT))
+
+
+PARTS: dict[str, Callable[[Report, Lab], None]] = {
+    "short": measure_short,
+    "short.peers": partial(measure_peers, SHORT),
+    "short.late": measure_late,
+    "spiking": partial(measure_long, SPIKING),
+    "spiking.peers": partial(measure_peers, SPIKING),
+    "spiking.mixed": partial(measure_mixed, SPIKING),
+    "transformer": partial(measure_long, TRANSFORMER),
+    "transformer.peers": partial(measure_peers, TRANSFORMER),
+    "transformer.mixed": partial(measure_mixed, TRANSFORMER),
+    "processes": measure_processes,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    parser.add_argument("--books", type=Path, default=Path("data/books"), help="the folder with the books")
+    add_rerun_option(parser)
+    arguments = parser.parse_known_args()[0]
+    lab = Lab(arguments.books, arguments.rerun)
+    exit_code = 0
+    for part in arguments.part or PARTS:
+        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        PARTS[part](report, lab)
+        exit_code |= report.finish(part)
+        if report.arguments.commit:
+            plot_speedups(RESULTS / "speedup.svg")
+    return exit_code
