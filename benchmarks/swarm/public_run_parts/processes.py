@@ -66,17 +66,17 @@ def run_command(subcommand: str, path: Path, *arguments: object) -> str:
     return subprocess.check_output([*map(str, command)], text=True)
 
 
-def make_sealer(path: Path) -> NodeProcess:
-    return NodeProcess(RunFolder(path), [*LOCAL, "--no-train"], (*get_python(path), "-m", "spikemesh"))
+def make_sealer(path: Path, *options: str) -> NodeProcess:
+    return NodeProcess(RunFolder(path), [*LOCAL, "--no-train", *options], (*get_python(path), "-m", "spikemesh"))
 
 
-def make_paused_guest(path: Path) -> NodeProcess:
+def make_paused_guest(path: Path, *options: str) -> NodeProcess:
     """Return a guest that does not train until its pause is lifted, so that all guests can start together."""
     path.mkdir()
     (path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
     write_pause(path, Pause(time.time()))
     script = Path(__file__).with_name("timed_guest.py")
-    return NodeProcess(RunFolder(path), [*LOCAL], (*get_python(path), "-P", str(script), f"{path}.rounds"))
+    return NodeProcess(RunFolder(path), [*LOCAL, *options], (*get_python(path), "-P", str(script), f"{path}.rounds"))
 
 
 def read_durations(guest: NodeProcess) -> tuple[list[float], list[float]]:
