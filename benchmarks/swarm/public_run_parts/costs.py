@@ -138,7 +138,7 @@ class Sealer:
         entries = tuple(entry(key=key) for key in self._guests)
         first = ClosedBatch(entries=entries, delta=self._make_dense_pool(), loss_change=None, rejections=())
         (record,) = self.merge(first, 1)
-        self._aggregator.observe(record.body, None, is_own=True)
+        self._aggregator.observe(record.body, is_own=True)
         self.seal()
 
     @contextmanager

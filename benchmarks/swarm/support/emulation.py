@@ -55,7 +55,6 @@ class Published(NamedTuple):
 
     time: float
     update: Update
-    delta: Blob
     indices: np.ndarray
     values: Floats
 
@@ -63,7 +62,7 @@ class Published(NamedTuple):
     def decode(cls, time: float, update: Update, delta: Blob, num_parameters: int) -> Published:
         sent = open_delta(delta, num_coordinates=num_parameters).unpack()
         values = sent.dequantize(FIXED_POINT_EXPONENT) * np.float32(update.weight / WEIGHT_ONE)
-        return cls(time, update, delta, sent.indices, values)
+        return cls(time, update, sent.indices, values)
 
     def add_to(self, theta: Floats) -> None:
         theta[self.indices] += self.values
@@ -128,11 +127,11 @@ class Sealer(_Node):
         self.time += self.round_steps
         for published in self._take_arrivals(time):
             published.add_to(self.theta)
-            delta = open_delta(published.delta, num_coordinates=len(self.theta))
-            self.aggregator.observe(published.update, delta, is_own=published.update.signer == self.key)
+            self.aggregator.observe(published.update, is_own=published.update.signer == self.key)
         batch = list(self.batch.values())
         self.batch.clear()
         if not batch:
+            self.aggregator.skip_round()
             return None
 
         closed = self.aggregator.close_batch(

@@ -80,7 +80,7 @@ def test_one_update_at_three_sealers_counts_once_on_average_even_if_their_pools_
         for signer, pool in published:
             for sealer in sealers:
                 if sealer is not signer:
-                    sealer.observe(*pool, is_own=False)
+                    sealer.observe(pool, is_own=False)
     assert num_used <= 32
 
 

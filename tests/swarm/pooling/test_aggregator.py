@@ -62,7 +62,7 @@ def test_neither_tokens_nor_the_signed_weight_give_an_update_weight() -> None:
     run = ToyRun()
     batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2)._replace(num_tokens=7)]
     assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-4)
-    credits = [(entry.num_updates, entry.num_tokens) for entry in run.pools[-1].update.pool or ()]
+    credits = [(entry.num_updates, entry.num_tokens) for entry in run.pools[-1].pool or ()]
     assert credits == [(1, ROUND_TOKENS), (1, ROUND_TOKENS), (1, 7)]
 
 
@@ -82,22 +82,22 @@ def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
 def test_the_first_pool_assumes_that_each_sealer_has_as_many_guests(num_idle_rounds: int) -> None:
     run = ToyRun()
     for _ in range(num_idle_rounds):
-        run.close([], num_sealers=3)
+        run.sealer.skip_round()
     assert [count_workers(run, range(4), num_sealers=3) for _ in range(2)] == [12, 4]
 
 
 def test_members_and_the_guests_of_other_sealers_count_until_they_have_missed_two_rounds() -> None:
     run = ToyRun()
     run.close(run.submit_all(range(10, 15)), run.make_sealer())
-    run.sealer.observe(*run.pools[-1], is_own=False)
+    run.sealer.observe(run.pools[-1], is_own=False)
     assert count_workers(run, range(2), num_members=3) == 2 + 5 + 3
     assert [count_workers(run, range(2), num_members=1) for _ in range(2)] == [2 + 5 + 3, 2 + 1]
 
 
 def test_a_sealer_without_guests_forgets_workers_too() -> None:
     run = ToyRun()
-    run.close([], num_members=5)
-    run.close([])
+    run.close(run.submit_all(range(2)), num_members=5)
+    run.sealer.skip_round()
     assert count_workers(run, range(2)) == 2
 
 

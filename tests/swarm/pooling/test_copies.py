@@ -7,9 +7,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from spikemesh.swarm.codec import DENSE, Rejection, compress, encode_delta, open_delta
+from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling import copies
-from tests.swarm.pooling.toy import EXPONENT, Floats, ToyRun, count_used, get_values, make_key
+from tests.swarm.pooling.toy import Floats, ToyRun, count_used, get_values, make_key
 
 
 def perturb(values: Floats) -> Floats:
@@ -21,16 +21,13 @@ def perturb(values: Floats) -> Floats:
 
 
 @pytest.mark.parametrize("disguise", [np.copy, lambda values: 3 * values, perturb])
-@pytest.mark.parametrize("source", ["same batch", "earlier batch", "dense update of a member"])
+@pytest.mark.parametrize("source", ["same batch", "earlier batch"])
 def test_a_copy_is_not_used_and_earns_no_reputation(source: str, disguise: Callable[[Floats], Floats]) -> None:
     run = ToyRun()
     originals = run.submit_all(range(4))
     values = get_values(originals[0])
     if source == "earlier batch":
         run.close(originals)
-    elif source != "same batch":
-        dense = encode_delta(compress(values, np.arange(len(values)), DENSE, EXPONENT))
-        run.sealer.observe(originals[0].update, open_delta(dense, num_coordinates=len(values)), is_own=False)
 
     batch = [*(originals if source == "same batch" else []), run.submit(9, disguise(values)), run.submit(10)]
     assert run.close(batch).rejections[-2:] == (Rejection.COPY, None)
@@ -62,13 +59,13 @@ def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead() ->
     assert run.get(0) == before
 
 
-def test_a_replay_is_known_by_its_sequence_number_after_a_restart_without_deltas() -> None:
+def test_a_replay_is_known_by_its_sequence_number_after_a_restart() -> None:
     run = ToyRun()
     original = run.submit(0)
     run.close([original])
     pool = run.pools.pop()
     sealer = run.make_sealer()
-    sealer.observe(pool.update, None, is_own=True)
+    sealer.observe(pool, is_own=True)
     assert run.close([original], sealer).rejections == (Rejection.COPY,)
     assert run.close([run.submit(0)], sealer).rejections == (None,)
 
@@ -91,7 +88,7 @@ def test_a_key_gains_nothing_by_submitting_to_two_sealers() -> None:
             closed = run.close([run.submit(0)], sealer)
             num_used += count_used(closed.rejections)
             if closed.entries:
-                other.observe(*run.pools[-1], is_own=False)
+                other.observe(run.pools[-1], is_own=False)
     assert num_used == 6
 
 

@@ -150,7 +150,7 @@ def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_at_its_s
     other = run.make_sealer()
     for _ in range(14):
         if run.close(run.submit_all([1]), other).entries:
-            run.sealer.observe(*run.pools[-1], is_own=False)
+            run.sealer.observe(run.pools[-1], is_own=False)
         run.close(run.submit_noise([0]))
     assert [run.get(guest).is_established for guest in range(2)] == [False, True]
 
@@ -175,7 +175,7 @@ def test_an_old_pool_does_not_restore_a_lost_status() -> None:
     run.establish([0])
     for _ in range(4):
         run.close([run.submit(0, -run.train())])
-    run.sealer.observe(*run.pools[-1], is_own=True)
+    run.sealer.observe(run.pools[-1], is_own=True)
     assert not run.get(0).is_established
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.swarm.codec import WEIGHT_ONE, PackedDelta, Rejection, Selection, SignDelta, WeightsWithDelta, open_delta
+from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, Selection, SignDelta, WeightsWithDelta, open_delta
 from spikemesh.swarm.codec.signs import GROUP_SIZE
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
@@ -54,11 +54,6 @@ def get_values(submitted: Submitted) -> Floats:
     return submitted.delta[:]
 
 
-class Pool(NamedTuple):
-    update: Update
-    delta: PackedDelta
-
-
 class ToyRun:
     """A run whose loss is the mean of `theta ** 2`. Guests are numbered.
 
@@ -75,7 +70,7 @@ class ToyRun:
         self.tensors = [make_spec("gains", num_gains), make_spec("matrix", num_blocks, *BLOCK_SHAPE)]
         self.rng = np.random.default_rng(seed)
         self.theta = self.rng.standard_normal(size, np.float32)
-        self.pools: list[Pool] = []
+        self.pools: list[Update] = []
         self.calls = Counter[str]()
         self.now_s = 0.0
         self._seqs = Counter[int]()
@@ -87,7 +82,7 @@ class ToyRun:
         model = PoolingModel(**fields | functions)
         sealer = Aggregator(model, tensors=self.tensors, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1))
         for pool in self.pools:
-            sealer.observe(*pool, is_own=False)
+            sealer.observe(pool, is_own=False)
         return sealer
 
     def _compute_gradient(self, theta: Vector) -> Floats:
@@ -137,13 +132,13 @@ class ToyRun:
         sealer = sealer or self.sealer
         self.now_s += after_s
         for index in range(num_members):
-            sealer.observe(make_update(b"member %d" % index), None, is_own=False)
+            sealer.observe(make_update(b"member %d" % index), is_own=False)
         closed = sealer.close_batch(batch, self.theta, num_sealers=num_sealers, now_s=self.now_s, max_tokens=max_tokens)
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
             update = make_update(make_key(id(sealer)), seq=len(self.pools) + 1, pool=closed.entries)
-            self.pools.append(Pool(update, open_delta(closed.delta, num_coordinates=len(self.theta))))
-            sealer.observe(*self.pools[-1], is_own=True)
+            self.pools.append(update)
+            sealer.observe(self.pools[-1], is_own=True)
         return closed
 
     def establish(self, guests: Iterable[int]) -> None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from spikemesh.swarm.codec import PackedDelta, Rejection, SignDelta, WeightsWithDelta, open_delta
+from spikemesh.swarm.codec import Rejection, SignDelta, WeightsWithDelta, open_delta
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
@@ -143,8 +143,8 @@ class Aggregator:
         self._reputations = Reputations()  # Other threads read it, so it is replaced instead of changed.
         self.remainder: Vector | None = None
 
-    def observe(self, update: Update, delta: PackedDelta | None, *, is_own: bool) -> None:
-        """Learn from an update that counts in the run: its workers and their reputations, and its delta's fingerprint.
+    def observe(self, update: Update, *, is_own: bool) -> None:
+        """Learn from an update that counts in the run: its workers, and their reputations.
 
         Call this for each new update, oldest first. After a start, call it for the newest ones of the history.
 
@@ -157,10 +157,6 @@ class Aggregator:
             reputations = self._reputations.copy()
             reputations.adopt(update.pool, update.signer, is_own=is_own)
             self._reputations = reputations
-        if delta is not None:
-            zeros = np.broadcast_to(np.float32(0), delta.num_coordinates)
-            changes = WeightsWithDelta(zeros, delta, self._outer.fixed_point_exponent)
-            self._copies.remember(self._copies.take_fingerprint(changes), is_used=True)
 
     @property
     def guests(self) -> Mapping[bytes, PoolEntry]:
@@ -172,8 +168,7 @@ class Aggregator:
     ) -> ClosedBatch:
         """Screen, clip and add up `batch`, and take an outer step.
 
-        Call this once per round, even without updates, because it also forgets the workers that have left. If the
-        model or the disk raises an error, nothing has changed, and the same batch can be closed again.
+        If the model or the disk raises an error, nothing has changed, and the same batch can be closed again.
 
         Args:
             batch: At most one update of each key, in the order of their arrival.
@@ -224,6 +219,10 @@ class Aggregator:
         self._workers.end_round(has_pool=bool(entries))
         rejections = tuple(candidate.rejection for candidate in candidates)
         return ClosedBatch(entries=entries, delta=delta, loss_change=loss_change, rejections=rejections)
+
+    def skip_round(self) -> None:
+        """End a round without a batch, so that the workers who have left are forgotten."""
+        self._workers.end_round(has_pool=False)
 
     def clear_remainder(self) -> None:
         """Forget the remainder, so that no later pool holds a part of the earlier batches."""

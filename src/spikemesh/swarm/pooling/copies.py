@@ -1,7 +1,7 @@
-"""Recognize an update that repeats an earlier delta, even if it was rescaled, thinned out or slightly perturbed.
+"""Recognize an update that repeats an earlier one, even if it was rescaled, thinned out or slightly perturbed.
 
 A delta's *fingerprint* holds its signs at a secret sample of the coordinates. An update is a copy if nearly all of its
-sampled values have the same sign in one earlier delta. That delta may have further values, as a pool does.
+sampled values have the same sign in one earlier delta. That delta may have further values.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MIN_SHARED_SIGNS = 0.9
 """The fraction of an update's sampled values that a copy shares with its source."""
 
 NUM_REMEMBERED = 1024
-"""The number of remembered deltas that count in the run. As many unused updates are remembered separately."""
+"""The number of remembered updates that were used. As many unused ones are remembered separately."""
 
 
 class CopyDetector:

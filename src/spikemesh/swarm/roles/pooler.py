@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, InvalidData, SpikemeshError, StoreCorrupt
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import PackedDelta, Receipt, Rejection, decode_record, open_delta, sign_record
+from spikemesh.swarm.codec import Receipt, Rejection, decode_record, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
@@ -30,9 +30,6 @@ from spikemesh.swarm.sync.downloader import Source
 
 MAX_OBSERVED = 1024
 """After a start or an absence, a sealer learns the guests' reputations from this many newest updates."""
-
-MAX_OBSERVED_DELTAS = 64
-"""Of these updates, it reads only the deltas of the newest ones. A copy of an older delta is of no use anyway."""
 
 OUTAGE_RETRY_S = 60.0
 
@@ -185,6 +182,8 @@ class Pooler:
             if screening is not None and batch:
                 has_published = await self._close(screening, batch)
                 self._schedule.record_closing()
+            elif self._screening is not None and self._context.is_sealer:
+                self._screening.aggregator.skip_round()
             elif not self._context.is_sealer:  # The admin has removed this sealer, so its batch would wait forever.
                 for queued in batch:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
@@ -294,11 +293,9 @@ class _Screening:
         with contextlib.suppress(BlobMissing, StoreCorrupt):  # A newer manifest may have replaced a page.
             new.extend(record for record in records.iter_newest(limit) if record.id not in self._observed_ids)
         self._num_sealed = len(records.manifest.history)
-        for age, record in reversed(list(enumerate(new))):
+        for record in reversed(new):
             body = record.body
-            blob = self._ledger.sums.read_blob(body.delta_hash) if age < MAX_OBSERVED_DELTAS else None
-            delta = None if blob is None else self._open(blob)
-            self.aggregator.observe(body, delta, is_own=body.signer == self._own_id and body.pool is not None)
+            self.aggregator.observe(body, is_own=body.signer == self._own_id and body.pool is not None)
             self._observed_ids[record.id] = None
             if len(self._observed_ids) > 4 * MAX_OBSERVED:
                 del self._observed_ids[next(iter(self._observed_ids))]
@@ -314,10 +311,6 @@ class _Screening:
             now_s=now_s,
             max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
         )
-
-    def _open(self, blob: bytes | memoryview) -> PackedDelta:
-        ledger = self._ledger
-        return open_delta(blob, num_coordinates=ledger.num_coordinates, max_buffer_bytes=ledger.sums.buffers.max_bytes)
 
 
 def _derive_secret(context: NodeContext, purpose: bytes) -> bytes:
