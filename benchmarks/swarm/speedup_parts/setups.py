@@ -27,5 +27,8 @@ TRANSFORMER = Setup(
 
 MUON = {"train.optimizer": "muon"}
 
-SHORT_MEMBERS = SwarmRun(setup=SHORT, workers=16, sealers=0, delay=0.1, overrides=MUON)
-"""Members send the largest quarter of their changes. An update reaches the others in about one step."""
+SHORT_MEMBERS = SwarmRun(setup=SHORT, workers=16, sealers=0, delay=0.1, overrides=MUON | {"train.learning_rate": 0.02})
+"""Members send the largest quarter of their changes. An update reaches the others in about one step.
+
+The learning rate is the best of three on WikiText-2. Guests use the preset's.
+"""

@@ -90,6 +90,7 @@ def test_peer_that_withholds_a_large_blob_is_slow_until_it_delivers_one(withheld
             await download()
         assert downloader.downlink.slow_peers == {peer.id}
         peer.handler = serve
+        peer.ledger.store.blobs.put_verified(blake3(blob).digest(), blob)  # It may have been deleted as a stray file.
         await download()
         assert not downloader.downlink.slow_peers
 
