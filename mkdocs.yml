@@ -123,6 +123,7 @@ nav:
           - design/datasets.md
           - design/bucket.md
           - design/gpu-estimate.md
+          - design/speedup.md
           - design/installer.md
           - design/windows-build.md
           - design/limits.md

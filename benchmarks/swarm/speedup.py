@@ -4,13 +4,16 @@ The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss
 as equally long, and waiting counts as time. The swarms are emulated with the product's worker and sealer code. Guests
 have three sealers that screen them, and each pool arrives a quarter of a round late. The parts are:
 
-    short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (25 CPU minutes)
-    spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (50 minutes)
-    transformer          the same with a transformer (35 minutes)
+    short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (20 CPU minutes)
+    spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
+    transformer          the same with a transformer (45 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
     SETUP.mixed          32 guests with speeds from 1 to 8, a quarter of whom is replaced every 20 rounds
-    short.late           16 guests whose pools arrive a whole round late
+    SETUP.plain          the largest swarm without orthogonalization at the sealers, but with Muon at the guests
+    short.late           64 guests whose pools arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
+
+SETUP is `spiking` or `transformer`, and for `peers` also `short`. Each of those parts trains for up to an hour more.
 
 Finished runs are cached in benchmarks/results/speedup, so an interrupted benchmark resumes, and two processes can work
 on different parts. With --commit, the plot benchmarks/results/speedup.svg is drawn again.
@@ -23,6 +26,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import RESULTS, Report
@@ -31,10 +35,13 @@ from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER
+from spikemesh.diloco.outer import step
 from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.pooling import outer_step
 
 LONG_TARGETS = {1: 0.8, 4: 2.8, 32: 11.0}
 MIN_MIXED_SHARE = 0.8
+MIN_ORTHOGONALIZATION_GAIN = 1.2
 MIN_USED_PERCENT = 95
 BPB = "bits per byte"
 
@@ -130,7 +137,20 @@ def measure_mixed(setup: Setup, report: Report, lab: Lab) -> None:
 
 
 def measure_late(report: Report, lab: Lab) -> None:
-    report_swarm(report, lab, SwarmRun(setup=SHORT, workers=16, delay=1.0, label="late"), make_adamw_curve(lab, SHORT))
+    report_swarm(report, lab, replace(get_largest_swarm(SHORT), delay=1.0, label="late"), make_adamw_curve(lab, SHORT))
+
+
+def measure_plain(setup: Setup, report: Report, lab: Lab) -> None:
+    """Treat no tensor as a matrix. The two other constants were the best of a prototype with 32 guests."""
+    curve = make_adamw_curve(lab, setup)
+    ours = get_largest_swarm(setup)
+    with (
+        mock.patch.multiple(outer_step, MIN_MATRIX_SIDE=1 << 30, MAX_PLAIN_OUTER_LR=2.6),
+        mock.patch.object(step, "MAX_GUEST_MOMENTUM", 0.7),
+    ):
+        plain = report_swarm(report, lab, replace(ours, overrides=MUON, label="plain"), curve)
+    gain = compute_speedup(lab.measure_swarm(ours), curve) / plain
+    report.at_least("gain", gain, "times", target=MIN_ORTHOGONALIZATION_GAIN, note="of orthogonalizing, with AdamW")
 
 
 PARTS: dict[str, Callable[[Report, Lab], None]] = {
@@ -139,9 +159,11 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short.late": measure_late,
     "spiking": partial(measure_long, SPIKING),
     "spiking.peers": partial(measure_peers, SPIKING),
+    "spiking.plain": partial(measure_plain, SPIKING),
     "spiking.mixed": partial(measure_mixed, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
     "transformer.peers": partial(measure_peers, TRANSFORMER),
+    "transformer.plain": partial(measure_plain, TRANSFORMER),
     "transformer.mixed": partial(measure_mixed, TRANSFORMER),
     "processes": measure_processes,
 }

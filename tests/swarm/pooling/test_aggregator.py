@@ -15,7 +15,7 @@ from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta
 from spikemesh.swarm.codec.signs import GROUP_SIZE, STRIDES
 from spikemesh.swarm.pooling import aggregator, outer_step
 from spikemesh.swarm.pooling.aggregator import Submitted
-from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, OVERSIZED_RATIO
+from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MAX_TOKEN_RATIO, OVERSIZED_RATIO
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch
@@ -60,10 +60,10 @@ def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(num_g
 
 def test_neither_tokens_nor_the_signed_weight_give_an_update_weight() -> None:
     run = ToyRun()
-    batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2)._replace(num_tokens=7)]
-    assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-4)
+    batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2)._replace(num_tokens=99)]
+    assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-3)
     credits = [(entry.num_updates, entry.num_tokens) for entry in run.pools[-1].pool or ()]
-    assert credits == [(1, ROUND_TOKENS), (1, ROUND_TOKENS), (1, 7)]
+    assert credits == [(1, ROUND_TOKENS), (1, ROUND_TOKENS), (1, 99)]
 
 
 @pytest.mark.parametrize("stride", STRIDES[1:])
@@ -337,3 +337,26 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
     measure_peak_bytes(1, 1)  # The first batch of a process also allocates the modules that NumPy imports lazily.
     # One more dense vector would take 2 MB, and keeping one tile of each update 2 MB more.
     assert measure_peak_bytes(8, 16) < measure_peak_bytes(2, 8) + 500_000
+
+
+# --- Guests of different speeds
+
+
+def submit_fast(run: ToyRun, guest: int, speed: float, claim: float) -> Submitted:
+    """Return the update of a guest that has taken `speed` times the steps, and claims `claim` times the tokens."""
+    return run.submit(guest, np.float32(speed**0.5) * run.train())._replace(num_tokens=round(claim * ROUND_TOKENS))
+
+
+def test_a_fast_guest_is_neither_clipped_nor_diluted_by_slow_ones() -> None:
+    run = ToyRun()
+    batch = [*run.submit_all(range(3)), submit_fast(run, 3, speed=9, claim=9)]
+    assert find_factors(run, batch) == pytest.approx([1 / 3] * 4, rel=0.01)
+
+
+@pytest.mark.parametrize("num_liars", [1, 12])
+def test_new_keys_gain_a_bounded_factor_by_claiming_tokens(num_liars: int) -> None:
+    run = ToyRun()
+    run.establish(range(3))
+    liars = [submit_fast(run, 10 + index, speed=100, claim=10**4) for index in range(num_liars)]
+    factors = find_factors(run, [*run.submit_all(range(3)), *liars])
+    assert 10 * factors[-1] / factors[0] == pytest.approx(MAX_NORM_RATIO * MAX_TOKEN_RATIO**0.5, rel=0.1)

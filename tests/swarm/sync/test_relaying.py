@@ -14,6 +14,7 @@ from blake3 import blake3
 from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal, Selection
 from spikemesh.swarm.ledger.outbox import Outbox
+from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
@@ -24,7 +25,14 @@ from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
 from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS
 from tests.support.sim.hostile_guests import MISCONDUCTS, hold_permit, misbehave
-from tests.support.sim.public_swarm import NUM_COORDINATES, ROUND_S, PublicSwarm, scale_limits
+from tests.support.sim.public_swarm import (
+    NUM_COORDINATES,
+    NUM_PARAMETERS,
+    NUM_SEALERS,
+    ROUND_S,
+    PublicSwarm,
+    scale_limits,
+)
 from tests.swarm.hostile.test_followers import rewrite_replies
 from tests.swarm.node.cluster import Cluster
 
@@ -250,7 +258,7 @@ def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None
             assert swarm.num_snapshots == 1
             transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
             downloads = [transport.received_bytes["blob"] for transport in transports]
-            pool_bytes = 95e6
+            pool_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_pool_fraction(NUM_SEALERS))
             assert max(downloads) < 1.25 * swarm.num_pools * pool_bytes
             assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2
 

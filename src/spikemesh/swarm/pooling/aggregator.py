@@ -17,7 +17,14 @@ from spikemesh.swarm.codec import Rejection, SignDelta, WeightsWithDelta, open_d
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
-from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MIN_NORM_RATIO, OVERSIZED_RATIO, KeyNorm, RecentNorms
+from spikemesh.swarm.pooling.clipping import (
+    MAX_NORM_RATIO,
+    MIN_NORM_RATIO,
+    OVERSIZED_RATIO,
+    KeyNorm,
+    RecentNorms,
+    compute_expected_sizes,
+)
 from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.model import PoolingModel
@@ -71,10 +78,17 @@ class _Candidate:
     fingerprint: Fingerprint | None = None
     """It is None if the update is a copy, which is not remembered again."""
     measurement: Measurement = field(default_factory=Measurement)
+    expected_size: float = 1.0
+    """See `compute_expected_sizes`."""
 
     @property
     def key(self) -> bytes:
         return self.update.signer
+
+    @property
+    def norm(self) -> float:
+        """The norm in a unit that makes fast and slow guests comparable."""
+        return self.measurement.norm / self.expected_size
 
 
 class _RecentWorkers:
@@ -186,7 +200,8 @@ class Aggregator:
         self._reject_copies(candidates, reputations)
         self._score(_get_unrejected(candidates), theta, reputations)
         reputations.promote((candidate.key for candidate in _get_unrejected(candidates)), now_s)
-        norms = self._norms.extend(_reject_disreputable(_get_unrejected(candidates), reputations))
+        _reject_disreputable(_get_unrejected(candidates), reputations)
+        norms = self._norms.extend(_compare_norms(_get_unrejected(candidates), reputations))
         if norms.is_disputed:
             norms = self._try_both_norms(_get_unrejected(candidates), norms, theta, num_sealers)
         _reject_outliers(_get_unrejected(candidates), norms.typical)
@@ -266,7 +281,7 @@ class Aggregator:
         """Find out whether clipping by the small norm or by the large one gives the lower loss."""
         keys = norms.by_key
         trial = [candidate for candidate in candidates if candidate.key in keys]
-        if all(candidate.measurement.norm <= MAX_NORM_RATIO * norms.small for candidate in trial):
+        if all(candidate.norm <= MAX_NORM_RATIO * norms.small for candidate in trial):
             return norms  # Both pools would be the same.
         small_pool = self._compute_pool(trial, norms.small, num_sealers, previous=None)[0]
         large_pool = self._compute_pool(trial, norms.large, num_sealers, previous=None)[0]
@@ -279,9 +294,12 @@ class Aggregator:
         self, used: Sequence[_Candidate], typical_norm: float, num_sealers: int, previous: Vector | None
     ) -> tuple[Blob, Vector]:
         """Clip and average the updates. Their tokens give them no weight, because more steps make a larger update."""
-        num_workers = self._workers.count_with([candidate.key for candidate in used], num_sealers)
+        num_keys = self._workers.count_with([candidate.key for candidate in used], num_sealers)
+        # A slow guest counts as less than a worker, or it would dilute the fast ones (Kish's effective sample size).
+        sizes = np.array([candidate.expected_size for candidate in used])
+        num_workers = num_keys * float(sizes.mean() ** 2 / np.square(sizes).mean())
         max_norm = MAX_NORM_RATIO * typical_norm
-        factors = [min(1.0, max_norm / candidate.measurement.norm) / num_workers for candidate in used]
+        factors = [min(1.0, max_norm / candidate.norm) / num_workers for candidate in used]
         mean = WeightedSum([candidate.delta for candidate in used], factors)
         fraction = compute_pool_fraction(num_sealers)
         return self._outer.compute_pool(mean, previous, num_workers=num_workers, fraction=fraction)
@@ -301,25 +319,31 @@ def _reject(candidates: Sequence[_Candidate], rejection: Rejection) -> None:
         candidate.rejection = rejection
 
 
-def _reject_disreputable(candidates: Sequence[_Candidate], reputations: Reputations) -> list[KeyNorm]:
-    """Reject the updates of keys with a low reputation. Return the norms of the others."""
-    norms = []
+def _reject_disreputable(candidates: Sequence[_Candidate], reputations: Reputations) -> None:
     for candidate in candidates:
         # A reputation takes a few updates to fall. Until then, the lowest possible score is evidence enough.
-        if reputations.is_reputable(candidate.key) and candidate.measurement.score > -MAX_SCORE:
-            is_established = reputations.get(candidate.key).is_established
-            norms.append(KeyNorm(candidate.key, candidate.measurement.norm, is_established))
-        else:
+        if not reputations.is_reputable(candidate.key) or candidate.measurement.score <= -MAX_SCORE:
             candidate.rejection = Rejection.LOW_REPUTATION
-    return norms
+
+
+def _compare_norms(candidates: Sequence[_Candidate], reputations: Reputations) -> list[KeyNorm]:
+    """Set the expected size of each update, and return their norms. New keys set the reference only if all are new."""
+    if not candidates:
+        return []
+    established = {candidate.key for candidate in candidates if reputations.get(candidate.key).is_established}
+    claims = [candidate.num_tokens for candidate in candidates]
+    established_claims = [candidate.num_tokens for candidate in candidates if candidate.key in established]
+    for candidate, size in zip(candidates, compute_expected_sizes(claims, established_claims or claims), strict=True):
+        candidate.expected_size = size
+    return [KeyNorm(candidate.key, candidate.norm, candidate.key in established) for candidate in candidates]
 
 
 def _reject_outliers(candidates: Sequence[_Candidate], typical_norm: float) -> None:
     """Reject updates that are tiny, or that clipping would mostly undo."""
     for candidate in candidates:
-        if candidate.measurement.norm < MIN_NORM_RATIO * typical_norm:
+        if candidate.norm < MIN_NORM_RATIO * typical_norm:
             candidate.rejection = Rejection.EMPTY
-        elif candidate.measurement.norm > OVERSIZED_RATIO * typical_norm:
+        elif candidate.norm > OVERSIZED_RATIO * typical_norm:
             candidate.rejection = Rejection.OVERSIZED
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -21,9 +22,22 @@ DISPUTE_RATIO = 4
 NUM_RECENT_NORMS = 64
 """The number of updates of earlier batches that count. It is small, because norms follow the learning rate."""
 
+MAX_TOKEN_RATIO = 9
+"""Gaming cards differ about this much in speed. A larger claim of tokens does not raise an update's limit further."""
+
+
+def compute_expected_sizes(claims: Sequence[int], reference_claims: Sequence[int]) -> list[float]:
+    """Return the factor by which the norm of each update may exceed the typical one, given its claim of tokens.
+
+    A faster guest takes more steps in a round, and their sum grows at least with the square root of their number. The
+    factor is 1 for the claim that a third of the `reference_claims` stay below.
+    """
+    reference = max(1, sorted(reference_claims)[len(reference_claims) // 3])
+    return [math.sqrt(min(max(1, claim) / reference, MAX_TOKEN_RATIO)) for claim in claims]
+
 
 class KeyNorm(NamedTuple):
-    """The norm of one update, its signer, and whether that key is established."""
+    """The norm of one update over its expected size, its signer, and whether that key is established."""
 
     key: bytes
     norm: float

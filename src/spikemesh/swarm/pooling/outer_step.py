@@ -46,7 +46,7 @@ REMAINDER_BYTES = 4
 """The size of a remainder, per parameter. A sealer has two of them while it closes a batch."""
 
 
-def compute_outer_lr(num_workers: int) -> float:
+def compute_outer_lr(num_workers: float) -> float:
     """Return the outer learning rate. More workers average out more noise, so they can take longer steps."""
     return min(math.cbrt(num_workers), MAX_OUTER_LR)
 
@@ -104,7 +104,7 @@ class OuterStep:
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def compute_pool(
-        self, mean: Vector, previous: Vector | None, *, num_workers: int, fraction: float
+        self, mean: Vector, previous: Vector | None, *, num_workers: float, fraction: float
     ) -> tuple[Blob, Vector]:
         """Return the encoded delta of a pool, and the next remainder [A].
 
