@@ -244,7 +244,7 @@ def create_run(
         seed: The random seed of the initial weights.
         overrides: Values that replace the preset's, by keys such as `model.d_model`.
         node_options: Options to save in the `config.toml` of the founder's node.
-        public: Whether anybody may contribute as a guest, whose updates the founder's node validates.
+        public: Whether anybody may contribute as a guest, whose updates the founder's node screens.
         progress: Receives progress updates.
 
     Raises:

@@ -35,7 +35,7 @@ class Guests(NamedTuple):
         established: The guests who are established.
         new: All other guests.
         recent: The guests in the newest pools. They are active even if those pools are older than two rounds, because
-            a fast worker finishes several rounds between two pools of a large model.
+            a fast member may finish several rounds between two pools of a large model.
     """
 
     established: Set[bytes] = frozenset()

@@ -2,7 +2,7 @@
 
 Windows refuses to rename or delete an open file, unless all who have opened it *share delete access*. Python's own
 `open` does not, so `open_file` replaces it. Virus scanners and indexers also open new files for a moment, so a refused
-call is tried again. Decision 074 has the details.
+call is tried again. docs/design/store.md has the details.
 """
 
 from __future__ import annotations
