@@ -40,7 +40,7 @@ MOMENTUM_WARMUP_ROUNDS = 10
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
 MAX_GUEST_MOMENTUM = 0.6
-"""The same limit for a guest, whose sealer adds no momentum of its own."""
+"""The same limit for a guest. With 32 guests, 0.7 gained nothing."""
 
 FULL_WEIGHT_ROUNDS = 5
 """An update counts fully unless the other workers have trained more than this many rounds during its round.

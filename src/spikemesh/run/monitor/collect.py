@@ -51,7 +51,13 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     roster = records.roster
     proof = node.context.proof
     invite = None if proof is None else roster.invites.get(proof.invite)
-    top_workers = heapq.nlargest(MAX_LISTED, records.counts.items(), key=lambda item: (item[1], item[0]))
+    workers = [
+        WorkerShare(id=key.hex(), num_updates=count, num_tokens=records.count_credit(key).num_tokens)
+        for key, count in records.counts.items()
+    ]
+    top_workers = heapq.nlargest(
+        MAX_LISTED, workers, key=lambda worker: (worker.num_tokens, worker.num_updates, worker.id)
+    )
     own_tally = manifest.tallies.workers.get(node.id)
     waiting_for = dict.fromkeys(node.admission.missing_deltas.values())
     tallies = manifest.tallies.workers.values()
@@ -88,7 +94,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_peers=node.peers.num_reachable(),
         num_relayed=sum(traffic.routes.get(peer.address.id) == "relayed" for peer in node.peers.reachable()),
         peers=tuple(_describe_peer(node, peer, traffic.routes) for peer in node.peers.list_recent(MAX_LISTED)),
-        workers=tuple(WorkerShare(id=key.hex(), num_updates=count) for key, count in top_workers),
+        workers=tuple(top_workers),
         num_diverged=len(node.gossip.diverged),
         num_rejected=node.admission.num_rejected,
         num_deltas_fetched=node.admission.num_deltas_fetched + (last.num_deltas_fetched if last else 0),

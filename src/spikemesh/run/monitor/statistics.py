@@ -121,10 +121,11 @@ class PeerStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
-    """A worker and the number of its updates that are in the merged model."""
+    """A worker and its updates that are in the merged model, with their tokens."""
 
     id: str
     num_updates: int
+    num_tokens: int = 0
 
 
 class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):

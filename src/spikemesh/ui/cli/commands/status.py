@@ -149,8 +149,12 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
         shares = []
         for worker in stats.workers[:MAX_WORKERS]:
             name = names.get(worker.id, worker.id[:10])
-            share = format_percent(worker.num_updates / stats.num_trained_updates, 0)
-            shares.append(f"{name} {share}")
+            # All guests send one update per round, so only tokens show their work. An attached loop may count none.
+            if worker.num_tokens and stats.num_tokens:
+                share = worker.num_tokens / stats.num_tokens
+            else:
+                share = worker.num_updates / stats.num_trained_updates
+            shares.append(f"{name} {format_percent(share, 0)}")
         yield "", ", ".join(shares)
 
     reachable = f"{stats.num_peers} reachable" if is_running else f"{stats.num_peers} connected when it stopped"
