@@ -84,7 +84,9 @@ class LoneCurve:
         num_tokens = self._first_tokens * 2 ** len(self.points)
         setting = self.points[-1].setting if self.points else self._first_setting
         if self._is_tuned and num_tokens <= MAX_SEARCHED_TOKENS:
-            setting = self._search(num_tokens, setting)
+            # Noise can end a search early, and tuning must never do worse than the setup's own options.
+            candidates = self._search(num_tokens, setting), Setting(self._setup.load_preset().train.batch_size)
+            setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
         elif self._is_tuned:
             larger = Setting(2 * setting.batch_size, setting.lr_exponent + 1)
             setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
