@@ -15,7 +15,7 @@ from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Setup
 LR_FACTOR = 1.5
 
 MAX_SEARCHED_TOKENS = 1_000_000
-"""Up to this length, a search tunes the batch and the rate. Longer runs try only whether to raise both."""
+"""Up to this length, a search tunes the batch and the rate. Longer runs try only whether to double the batch."""
 
 
 class Setting(NamedTuple):
@@ -88,7 +88,9 @@ class LoneCurve:
             candidates = self._search(num_tokens, setting), Setting(self._setup.load_preset().train.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
         elif self._is_tuned:
-            larger = Setting(2 * setting.batch_size, setting.lr_exponent + 1)
+            # The transformer's loss rose with a higher rate, even in larger batches.
+            lr_step = 1 if self._setup.shape is None else 0
+            larger = Setting(2 * setting.batch_size, setting.lr_exponent + lr_step)
             setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
         self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
 
