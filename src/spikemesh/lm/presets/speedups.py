@@ -30,15 +30,15 @@ class Speedup(msgspec.Struct, frozen=True):
 
 
 MEASURED_SPEEDUPS = (
-    Speedup("member", 16, 20, "spiking", 5.0),
-    Speedup("guest", 16, 20, "spiking", 5.0),
-    Speedup("guest", 64, 20, "spiking", 6.5),
-    Speedup("guest", 1, 240, "spiking", 0.9),
-    Speedup("guest", 1, 240, "transformer", 0.9),
-    Speedup("guest", 4, 240, "spiking", 3.0),
+    Speedup("member", 16, 20, "spiking", 5.3),
+    Speedup("guest", 16, 20, "spiking", 3.3),
+    Speedup("guest", 64, 20, "spiking", 6.4),
+    Speedup("guest", 1, 240, "spiking", 1.1),
+    Speedup("guest", 1, 240, "transformer", 1.1),
+    Speedup("guest", 4, 240, "spiking", 3.6),
     Speedup("guest", 4, 240, "transformer", 3.0),
-    Speedup("guest", 32, 240, "spiking", 11.0),
-    Speedup("guest", 32, 240, "transformer", 11.0),
+    Speedup("guest", 32, 240, "spiking", 14.8),
+    Speedup("guest", 32, 240, "transformer", 10.9),
 )
 
 
