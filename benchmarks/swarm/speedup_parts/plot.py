@@ -51,8 +51,8 @@ def _read_speedups(setup: str) -> dict[str, dict[int, float]]:
 def _draw_panel(axes: Axes, speedups: dict[str, dict[int, float]]) -> None:
     axes.plot(TICKS, TICKS, color="#999999", linewidth=0.8, linestyle=":", label="linear")
     for series, style in SERIES.items():
-        points = sorted(speedups[series].items())
-        axes.plot([workers for workers, _ in points], [speedup for _, speedup in points], **style)
+        if points := sorted(speedups[series].items()):
+            axes.plot([workers for workers, _ in points], [speedup for _, speedup in points], **style)
     for workers, speedup in speedups["guests"].items():
         color = SERIES["guests"]["color"]
         axes.annotate(f"{speedup:.1f}", (workers, speedup), (4, -11), textcoords="offset points", color=color)
