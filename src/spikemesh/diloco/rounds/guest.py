@@ -61,7 +61,7 @@ class GuestTimer:
         return num_tokens + num_tokens // num_steps > get_max_update_tokens(self._node.ledger.records)
 
     def get_pause_reason(self) -> Notice | None:
-        """Return why a guest at its limit cannot go on, or None if it only waits for the end of the round."""
+        """Return why a guest at its limit is paused, or None if it only waits for the end of the round."""
         submitter = self._node.submitter
         obstacle = submitter.obstacle
         if obstacle is None or submitter.hindered_s <= QUIET_OBSTACLE_S:

@@ -93,7 +93,7 @@ REASONS = {
     ),
     "oversized": Reason(
         "it is many times as large as the other guests' updates",
-        "That can happen once after an outage. If it goes on, check this machine with `spikemesh doctor`.",
+        "That can happen once after an outage. If it repeats, check this machine with `spikemesh doctor`.",
     ),
     "copy": Reason(
         "it repeats an update that the run already has",

@@ -195,7 +195,7 @@ class GuestQueue:
             async with permits[is_established]:
                 self._schedule.record_wait(now_s() - start_s, is_established=is_established)
                 download = group.create_task(receive(update, source))
-                # A late download goes on without a permit, so a withheld delta blocks nobody for long.
+                # A late download continues without a permit, so a withheld delta blocks nobody for long.
                 slowest_s = GRACE_S + update.delta_bytes / MIN_BYTES_PER_S
                 await asyncio.wait([download], timeout=min(slowest_s, TRANSFER_SHARE * self._schedule.round_s))
 

@@ -64,7 +64,7 @@ class Appointment(NamedTuple):
 class Schedule:
     """One sealer's rounds, and what it knows about the time that its guests' updates take to arrive.
 
-    Its clock goes on while the machine is suspended, so that it agrees with the guests' clocks afterward.
+    Its clock also runs while the machine is suspended, so it agrees with the guests' clocks afterward.
     """
 
     def __init__(self, ledger: Ledger, clock: Clock) -> None:
