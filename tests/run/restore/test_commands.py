@@ -22,6 +22,7 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.restore.points import HOUR_S
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.identity import Identity
@@ -38,8 +39,16 @@ Forge = Callable[[Ledger, Identity], Manifest]
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRun:
-    """A run whose only restore point has the founder's two updates, because the invite has caused it."""
-    return PoisonedRun.create(tmp_path_factory.mktemp("restore") / "run", text)
+    """A run whose only restore point has the founder's two updates, because the invite has caused it.
+
+    A node saves another point once the hour has changed. This one is dated back, so that tests always meet that case.
+    """
+    template = PoisonedRun.create(tmp_path_factory.mktemp("restore") / "run", text)
+    *older, point = spikemesh.open(template.path).restore_points()
+    for other in older:
+        other.path.unlink()
+    point.path.rename(replace(point, time_s=point.time_s - HOUR_S).path)
+    return template
 
 
 def send_manifests(path: Path, forges: list[Forge]) -> None:
@@ -183,7 +192,7 @@ def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, t
 def test_a_lone_admin_without_blobs_is_told_to_start_a_new_run(template: PoisonedRun, tmp_path: Path, run: Run) -> None:
     admin = spikemesh.open(template.copy(tmp_path / "admin").path)
     admin.sync()
-    (point,) = admin.restore_points()
+    point = admin.restore_points()[-1]
     initial_weights = RunFolder(admin.path).read_genesis().init_hash.hex()
     for blob in admin.path.glob("blobs/*/*"):
         if blob.name != initial_weights:

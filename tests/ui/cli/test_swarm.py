@@ -16,6 +16,7 @@ import pytest
 
 from spikemesh import join
 from spikemesh.errors import StoreBusy
+from spikemesh.lm.train import TrainConfig
 from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
@@ -23,6 +24,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.ui.demo.runner import BUDGET_FACTOR
+from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
 from tests import hang
 from tests.hang import HANG_S
 from tests.machine import needs_posix
@@ -257,7 +259,10 @@ def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path)
     after = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
     assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
     merged_tokens = sum(update.num_tokens for update in updates)
-    assert after["baselines"]["centralized"]["num_tokens"] == merged_tokens
+    # A guest's round has any number of steps, and the baseline rounds the total up to its own, larger batches.
+    train_config = TrainConfig.from_run(first.read_genesis().train)
+    batch_tokens = NUM_FIRST_WORKERS * train_config.batch_size * train_config.seq_len
+    assert 0 <= after["baselines"]["centralized"]["num_tokens"] - merged_tokens < batch_tokens
     assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
     for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
         assert trained["num_bytes"] > 1.2 * trained["num_tokens"]
