@@ -60,6 +60,7 @@ def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: 
     swarm.run(task.train_config)
     tokens = [(outcome.key, outcome.num_tokens) for outcome in sealer.outcomes]
     assert sorted(tokens[:16]) == [(b"fast", 8 * STEP_TOKENS)] * 8 + [(b"slow", 2 * STEP_TOKENS)] * 8
+    assert [guest.delay for guest in guests] == [0.25, 0.5], "the slow guest merges a pool only after a whole step"
     first_loss = task.compute_loss(task.theta0)
     lone_gain = first_loss - task.compute_loss(emulation.train_alone(task))
     assert first_loss - task.compute_loss(swarm.theta) > 0.3 * lone_gain > 0

@@ -7,7 +7,6 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Mapping
 from enum import StrEnum
@@ -16,7 +15,7 @@ from functools import partial
 import numpy as np
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun, list_constants
+from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import SHORT
 from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
 from benchmarks.swarm.support.tasks import Floats, Task
@@ -151,7 +150,7 @@ def measure_attacks(report: Report) -> None:
     rerun = report.arguments.rerun
     honest_loss = Lab(rerun=rerun).measure_swarm(GUESTS)["loss"]
     lab = Lab(rerun=rerun, cache="public_run")
-    inputs = GUESTS.describe() | {"attacks": list_constants(sys.modules[__name__])}
+    inputs = GUESTS.describe()
     for attack in Attack:
         report.begin(attack)
         result = lab.measure(attack, inputs, partial(lab.train_swarm, GUESTS, partial(Attackers, attack)))

@@ -44,6 +44,7 @@ class ProcessFigures:
         num_submitted: The number of updates that the guests have trained.
         num_used: How many of them are in pools.
         round_s: The median duration of a round.
+        delays: How late the pools were during each round of each guest, in rounds.
     """
 
     num_digests: int
@@ -54,6 +55,7 @@ class ProcessFigures:
     num_submitted: int
     num_used: int
     round_s: float
+    delays: list[float]
 
 
 def get_python(path: Path) -> tuple[str, ...]:
@@ -88,10 +90,54 @@ def read_durations(guest: NodeProcess) -> tuple[list[float], list[float]]:
     return durations_s["start_round", "end_round"], durations_s["end_round", "start_round"]
 
 
+def read_delays(guest: NodeProcess) -> list[float]:
+    """Return for each of the guest's rounds how late its pools were, in rounds."""
+    return [float(line) for line in Path(f"{guest.folder.path}.rounds.delays").read_text().split()]
+
+
 def read_statistics(node: NodeProcess) -> NodeStatistics:
     stats = node.statistics()
     assert stats is not None
     return stats
+
+
+def wait_until(swarm: LocalSwarm, nodes: list[NodeProcess], condition: Callable[[list[NodeStatistics]], bool]) -> None:
+    """Wait until the statistics of the `nodes` meet `condition`. Raise an error if any node of `swarm` fails."""
+    deadline_s = time.monotonic() + HANG_S
+    while not (all(node.statistics() for node in nodes) and condition([*map(read_statistics, nodes)])):
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"the run in {nodes[0].folder.path} has stopped making progress")
+        for node in swarm:
+            node.check()
+        time.sleep(POLL_S)
+
+
+def start_together(swarm: LocalSwarm, sealers: list[NodeProcess], guests: list[NodeProcess]) -> None:
+    """Start all nodes, and let the paused guests train once they know all sealers. The first sealer has the run."""
+    founder, *others = sealers
+    founder.start(str(founder.folder.path))
+    public_ticket = founder.wait_for_ticket()
+    for sealer in others:
+        invite = run_command("admin invite", founder.folder.path, sealer.folder.path.name, "--json")
+        sealer.start(json.loads(invite)["ticket"])
+    for guest in guests:
+        guest.start(public_ticket)
+    wait_until(swarm, sealers, lambda _: True)
+    for sealer in others:
+        run_command("admin sealer", founder.folder.path, read_statistics(sealer).id, "--yes")
+
+    def are_ready(stats: list[NodeStatistics]) -> bool:
+        return all(len(node.sealers) == len(sealers) and node.worker is not None for node in stats)
+
+    wait_until(swarm, guests, are_ready)
+    for guest in guests:
+        write_pause(guest.folder.path, None)
+
+
+def find_preferred_sealer(guest: NodeProcess, sealers: list[NodeProcess]) -> NodeProcess:
+    by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
+    ranked = rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))
+    return by_key[ranked[0]]
 
 
 def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds: int) -> ProcessFigures:
@@ -103,36 +149,13 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
     guests = [make_paused_guest(root / f"guest{index}") for index in range(num_guests)]
 
     with LocalSwarm([*guests, *sealers]) as swarm:
-
-        def wait_until(condition: Callable[[list[NodeStatistics]], bool], nodes: list[NodeProcess]) -> None:
-            deadline_s = time.monotonic() + HANG_S
-            while not (all(node.statistics() for node in nodes) and condition([*map(read_statistics, nodes)])):
-                if time.monotonic() > deadline_s:
-                    raise TimeoutError(f"the run in {root} has stopped making progress")
-                for node in swarm:
-                    node.check()
-                time.sleep(POLL_S)
-
-        founder.start(str(founder.folder.path))
-        public_ticket = founder.wait_for_ticket()
-        second.start(json.loads(run_command("admin invite", founder.folder.path, "second", "--json"))["ticket"])
-        for guest in guests:
-            guest.start(public_ticket)
-        wait_until(lambda _: True, sealers)
-        run_command("admin sealer", founder.folder.path, read_statistics(second).id, "--yes")
-        wait_until(lambda stats: all(len(node.sealers) == 2 and node.worker is not None for node in stats), guests)
-        for guest in guests:
-            write_pause(guest.folder.path, None)
+        start_together(swarm, sealers, guests)
 
         # The sealer that most guests prefer is killed.
-        by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
-        preferred = {}
-        for guest in guests:
-            ranked = rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))
-            preferred[guest] = by_key[ranked[0]]
+        preferred = {guest: find_preferred_sealer(guest, sealers) for guest in guests}
         killed, _ = Counter(preferred.values()).most_common(1)[0]
         survivor = second if killed is founder else founder
-        wait_until(lambda stats: stats[0].progress >= 0.4, [survivor])
+        wait_until(swarm, [survivor], lambda stats: stats[0].progress >= 0.4)
         killed.kill()
         moved = [guest for guest in guests if preferred[guest] is killed]
         credit_at_kill = {guest: read_statistics(guest).num_own_tokens for guest in moved}
@@ -142,7 +165,7 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
             is_scored = any(point.digest == sealer.digest for point in sealer.validation_curve)
             return is_scored and have_converged([*others]) and sealer.set_digest == others[0].set_digest
 
-        wait_until(has_finished, [survivor, *guests])
+        wait_until(swarm, [survivor, *guests], has_finished)
         final = [read_statistics(node) for node in (survivor, *guests)]
 
     durations = [read_durations(guest) for guest in guests]
@@ -156,6 +179,7 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
         num_submitted=sum(guest.num_submitted for guest in of_guests),
         num_used=sum(guest.num_credited_updates for guest in of_guests),
         round_s=statistics.median(round_s for rounds_s, _ in durations for round_s in rounds_s),
+        delays=[delay for guest in guests for delay in read_delays(guest)],
     )
 
 
@@ -166,6 +190,8 @@ def measure_processes(report: Report) -> None:
     report.at_most("digests", figures.num_digests, "digests", target=1, note=note)
     note = f"the longest time between two rounds of any guest; the median round took {figures.round_s:.1f} s"
     report.at_most("idle", figures.max_idle_rounds, "rounds", target=1, note=note)
+    note = "the median time from the end of a round until the guest has merged its pool"
+    report.record("delay", statistics.median(figures.delays), "rounds", note=note)
     note = "guests of the killed sealer that were credited with further updates"
     report.at_least("moved", figures.num_credited_after_kill, "guests", target=figures.num_moved, note=note)
     first_bpb = figures.losses_bpb[0]

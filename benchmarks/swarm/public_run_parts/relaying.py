@@ -208,8 +208,10 @@ def measure_relaying(report: Report) -> None:
     report.at_most("round", ROUND_S, "s", target=MAX_ROUND_S, note="the default with three sealers")
     few = simulate(Scenario(num_guests=50, num_rounds=11, warm_up_rounds=6, seal_rounds=(2, 9)))
     report_outcome(report, "guests50", few, max_daily_gb=None, max_lag_s=ROUND_S)
+    # The measurement lasts ten hours. In a much shorter one, a guest's saved allowance would distort its daily rate.
+    seal_rounds = (2, 5, 13, 21, 29)
     many = simulate(
-        Scenario(num_guests=200, num_rounds=16, warm_up_rounds=6, seal_rounds=(2, 5, 13), newcomer_round=10)
+        Scenario(num_guests=200, num_rounds=38, warm_up_rounds=6, seal_rounds=seal_rounds, newcomer_round=10)
     )
     report_outcome(report, "guests200", many, max_daily_gb=MAX_DAILY_GB, max_lag_s=ROUND_S)
     note = "2.8 GB of initial weights, 3.5 GB of chunks, and the pools of three rounds and of its own start"

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Literal
 
 import torch
@@ -21,11 +18,9 @@ from benchmarks.model.support.baselines import Shape
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Outcome, Sealer, Swarm, Volunteer
 from benchmarks.swarm.support.tasks import Task, TransformerTask, initialize_on_text, make_transformer
-from spikemesh.diloco.outer import step
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset
-from spikemesh.swarm.pooling import aggregator, clipping, copies, limits, outer_step, reputations, screening
 from spikemesh.utils.units import nats_to_bits
 
 PRIVATE_BYTES = 1 << 20
@@ -119,20 +114,8 @@ class SwarmRun:
         return self.setup.load_preset({**self.overrides, "train.budget_tokens": budget_tokens})
 
     def describe(self) -> dict[str, Any]:
-        """Return the settings and the product's constants that the result depends on, for use as a cache key."""
-        modules = [step]
-        if self.sealers:
-            modules += [aggregator, clipping, copies, limits, outer_step, reputations, screening]
-        return asdict(self) | {"train": self.preset.train.to_dict(), "constants": list_constants(*modules)}
-
-
-def list_constants(*modules: ModuleType) -> dict[str, float]:
-    """Return the numeric constants that the modules define themselves."""
-    constants = {}
-    for module in modules:
-        for name in re.findall(r"^([A-Z_]+) = -?\d", inspect.getsource(module), re.MULTILINE):
-            constants[name] = getattr(module, name)
-    return constants
+        """Return the settings that the result depends on, for use as a cache key."""
+        return asdict(self) | {"train": self.preset.train.to_dict()}
 
 
 @dataclass(frozen=True)

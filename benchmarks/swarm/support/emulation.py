@@ -20,6 +20,7 @@ import numpy as np
 from benchmarks.swarm.support.tasks import Floats, Task, Worker
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.rounds.guest import DelayMeter
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig
@@ -115,10 +116,10 @@ class Sealer(_Node):
     outcomes: list[Outcome] = field(default_factory=list)
     _seqs: Counter[bytes] = field(default_factory=Counter)
 
-    def submit(self, key: bytes, delta: Blob, num_tokens: int) -> None:
+    def submit(self, key: bytes, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
         """Add an update of the guest `key` to the open batch."""
         self._seqs[key] += 1
-        update = _make_update(key, self._seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens)
+        update = _make_update(key, self._seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
         self.batch[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
 
     def end_round(self, num_sealers: int, budget_tokens: int) -> Published | None:
@@ -160,6 +161,7 @@ class Volunteer(_Node):
         time: When the next step starts.
         stop_time: When it leaves the run, with its unfinished round.
         on_update: If given, receives each update of a guest instead of its sealer.
+        delay: What a guest has measured during its last round.
     """
 
     worker: Worker
@@ -168,6 +170,9 @@ class Volunteer(_Node):
     stop_time: float = math.inf
     sealer: Sealer | None = None
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
+    delay: float = 0.0
+    _delay_meter: DelayMeter = field(default_factory=DelayMeter)
+    _num_updates: int = 0
     _activity: Counter[bytes] = field(default_factory=Counter)
     _round_starts: tuple[Activity, Activity] = ({}, {})
 
@@ -179,6 +184,8 @@ class Volunteer(_Node):
             for published in arrived:
                 published.add_to(theta)
                 self._activity.update(published.update.counts)
+                if entry := published.update.find_entry(self.key):
+                    self._delay_meter.num_pending = self._num_updates - entry.seq
             learner.outer.rebase(theta)
         learner.update_model()
 
@@ -186,6 +193,7 @@ class Volunteer(_Node):
         """Train one batch, and return its number of tokens."""
         num_tokens = self.worker.train_step(progress).num_tokens
         self.worker.learner.count_step(num_tokens)
+        self._delay_meter.count_step()
         self.time += self.step_duration
         return num_tokens
 
@@ -203,6 +211,8 @@ class Volunteer(_Node):
             self._round_starts, self._activity, self.key, num_training_peers=0 if is_guest else num_peers
         )
         self._round_starts = self._round_starts[1], dict(self._activity)
+        self._num_updates += 1
+        self.delay = self._delay_meter.end_round()
         learner = self.worker.learner
         ended = learner.end_round(participation, max_guest_bytes=math.inf if is_guest else None)
         return learner.compute_update(ended), participation.num_workers
@@ -321,7 +331,7 @@ class Swarm:
         elif volunteer.on_update is not None:
             volunteer.on_update(volunteer, result)
         else:
-            volunteer.sealer.submit(volunteer.key, result.delta, result.num_tokens)
+            volunteer.sealer.submit(volunteer.key, result.delta, result.num_tokens, volunteer.delay)
 
     def _publish(self, published: Published) -> None:
         published.add_to(self.theta)

@@ -219,6 +219,7 @@ class StepHook:
     def count_step(self, report: StepReport) -> None:
         self._learner.count_step(report.num_tokens)
         self._rounds.guest.end_step()
+        self._rounds.delay_meter.count_step()
         self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
 
@@ -251,11 +252,13 @@ class StepHook:
         self._estimate.num_workers = participation.num_workers
         is_guest = self._rounds.is_guest
         ended = self._learner.end_round(participation, max_guest_bytes=guest.max_bytes if is_guest else None)
+        guest_delay = None
         if is_guest:
             self._estimate.worker_tokens = ended.num_tokens
+            guest_delay = self._rounds.delay_meter.end_round()
         self.is_publishing = True
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
-        self.job = self._start_job(self._publish(ended))
+        self.job = self._start_job(self._publish(ended, guest_delay))
 
     def _finish_job(self, outcome: Outcome) -> None:
         # After any other outcome, the outer optimizer may lack the last update, which the model must keep.
@@ -297,7 +300,7 @@ class StepHook:
         self._take_merged_weights()
         return Outcome.CONTINUE
 
-    async def _publish(self, ended: EndedRound) -> Outcome:
+    async def _publish(self, ended: EndedRound, guest_delay: float | None) -> Outcome:
         """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""
         learner = self._learner
         rounds = self._rounds
@@ -309,7 +312,7 @@ class StepHook:
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            await self._worker.call(rounds.publish(result, is_guest=ended.max_guest_bytes is not None))
+            await self._worker.call(rounds.publish(result, guest_delay=guest_delay))
             del result
         await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 

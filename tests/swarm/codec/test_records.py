@@ -121,6 +121,7 @@ def test_signed_bytes_follow_the_specification() -> None:
             "delta_hash": ids,
             "name": st.text(st.characters(codec="utf-8"), max_size=32),
             "loss_change": st.none() | st.floats(allow_nan=False, allow_infinity=False),
+            "delay": st.none() | st.floats(min_value=0, allow_infinity=False),
             **dict.fromkeys(("rollback_id", "seq", "clock", "step", "time_s"), counters),
             "num_tokens": st.integers(0, MAX_TOKENS),
         }

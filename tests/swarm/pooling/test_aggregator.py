@@ -29,7 +29,7 @@ def find_step(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.nda
     """Close `batch` without a remainder, and return the outer step [A] at the outer learning rate 1."""
     run.sealer.clear_remainder()
     start = run.theta
-    with mock.patch.object(outer_step, "compute_outer_lr", lambda _: 1.0):
+    with mock.patch.object(outer_step, "compute_outer_lr", lambda *_: 1.0):
         run.close(batch, **options)
     assert run.sealer.remainder is not None
     return run.theta - start + run.sealer.remainder[:]
@@ -360,3 +360,20 @@ def test_new_keys_gain_a_bounded_factor_by_claiming_tokens(num_liars: int) -> No
     liars = [submit_fast(run, 10 + index, speed=100, claim=10**4) for index in range(num_liars)]
     factors = find_factors(run, [*run.submit_all(range(3)), *liars])
     assert 10 * factors[-1] / factors[0] == pytest.approx(MAX_NORM_RATIO * MAX_TOKEN_RATIO**0.5, rel=0.1)
+
+
+@pytest.mark.parametrize(("num_late", "share"), [(0, 1.0), (42, 1.0), (43, 0.5), (64, 0.5)])
+def test_matrices_take_shorter_steps_if_two_thirds_of_the_guests_get_their_pools_late(
+    num_late: int, share: float
+) -> None:
+    def find_pool(delays: Sequence[float]) -> np.ndarray:
+        run = ToyRun()
+        start = run.theta
+        run.close([run.submit(guest, delay=delay) for guest, delay in enumerate(delays)])
+        assert run.sealer.remainder is not None
+        return run.theta - start + run.sealer.remainder[:]
+
+    prompt = find_pool([0.0] * 64)
+    late = find_pool([1.0] * num_late + [0.0] * (64 - num_late))
+    np.testing.assert_allclose(late[GAINS], prompt[GAINS], atol=1e-6)
+    np.testing.assert_allclose(late[GAINS.stop :], share * prompt[GAINS.stop :], atol=1e-6)

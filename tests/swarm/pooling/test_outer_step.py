@@ -89,6 +89,12 @@ def test_the_outer_learning_rate_grows_with_the_workers_up_to_a_limit() -> None:
     assert (rates[0], rates[-1]) == (1, MAX_OUTER_LR)
 
 
+@given(st.floats(min_value=0), st.floats(min_value=0))
+def test_late_pools_shorten_the_steps_of_a_large_swarm_but_not_of_a_lone_guest(delay: float, further: float) -> None:
+    assert 1 <= compute_outer_lr(200, delay + further) <= compute_outer_lr(200, delay) <= MAX_OUTER_LR
+    assert compute_outer_lr(1, delay) == 1
+
+
 def compute_reference_step(mean: Floats, num_workers: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the step [A] for a `mean` [A] of `TENSORS`, and the learning rate [A] of each coordinate."""
     steps = []

@@ -1,4 +1,7 @@
-"""Decide when a guest's round ends. A member counts steps, but a guest trains until its sealer wants the update."""
+"""Decide when a guest's round ends, and measure how late its pools are.
+
+A member counts steps, but a guest trains until its sealer wants the update.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,34 @@ from spikemesh.swarm.roles.schedule import get_max_update_tokens, get_round_s
 
 MAX_HEAD_START = 0.5
 """A guest ends its round at most this share of a round early, so that one slow step cannot cut the next short."""
+
+
+class DelayMeter:
+    """Measures for how many rounds a guest trains on before it has merged the pool with its update.
+
+    That equals the mean number of its updates that are on their way during a step (Little's law).
+    No clock is needed.
+
+    Attributes:
+        num_pending: The number of this guest's updates since the last one in the weights that it trains.
+    """
+
+    def __init__(self) -> None:
+        self.num_pending = 0
+        self._num_steps = 0
+        self._total_pending = 0
+
+    def count_step(self) -> None:
+        self._num_steps += 1
+        self._total_pending += self.num_pending
+
+    def end_round(self) -> float:
+        """Return the delay during the round that has ended, whose update is now pending too."""
+        delay = self._total_pending / max(1, self._num_steps)
+        self.num_pending += 1
+        self._num_steps = 0
+        self._total_pending = 0
+        return delay
 
 
 class GuestTimer:

@@ -33,7 +33,7 @@ from weakref import ref
 from blake3 import blake3
 
 from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.diloco.rounds.guest import GuestTimer
+from spikemesh.diloco.rounds.guest import DelayMeter, GuestTimer
 from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
@@ -119,6 +119,7 @@ class RoundManager:
         self._round_starts: tuple[Activity, Activity] = ({}, {})
         """Each worker's number of updates at the start of the previous round and of the current round."""
         self.guest = GuestTimer(node)
+        self.delay_meter = DelayMeter()
 
     @property
     def is_guest(self) -> bool:
@@ -236,6 +237,8 @@ class RoundManager:
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
+        if self.is_guest:
+            self.delay_meter.num_pending = max(0, self._seq - self.records.find_max_seq(self._node.id))
         return theta
 
     def _materialize(self, replica: Replica) -> Vector:
@@ -297,13 +300,18 @@ class RoundManager:
         guests = classify_guests(self._ledger.records)
         return estimate_participation(self._round_starts, activity, node.id, num_members, guests=guests)
 
-    async def publish(self, result: RoundResult, *, is_guest: bool = False) -> None:
-        """Sign the round's update, and publish it, or submit it as a guest's. Call `save_next_state` first."""
+    async def publish(self, result: RoundResult, *, guest_delay: float | None = None) -> None:
+        """Sign the round's update, and publish it or submit it. Call `save_next_state` first.
+
+        Args:
+            guest_delay: What the `delay_meter` has measured, if the round has ended as a guest's.
+        """
         node = self._node
+        is_guest = guest_delay is not None
         if not is_guest and self.round_tokens is not None:
             # A guest that has just become a member may have trained more than nodes accept from a member.
             result = replace(result, num_tokens=min(result.num_tokens, self.round_tokens))
-        record = sign_record(self._make_update(result), node.context.identity.private_key)
+        record = sign_record(self._make_update(result, guest_delay), node.context.identity.private_key)
         if is_guest:
             await node.submitter.add(record, result.delta)
             self.guest.end_publishing()
@@ -328,7 +336,7 @@ class RoundManager:
         text = f"withheld this round's update and went back to the merged weights, because {reason}"
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
-    def _make_update(self, result: RoundResult) -> Update:
+    def _make_update(self, result: RoundResult, delay: float | None) -> Update:
         return Update(
             run_id=self._ledger.run_id,
             signer=self._node.id,
@@ -347,6 +355,7 @@ class RoundManager:
             name=self._node.name,
             loss_change=result.loss_change,
             disagrees=result.disagrees,
+            delay=delay,
         )
 
     async def check_for_copy(self) -> None:

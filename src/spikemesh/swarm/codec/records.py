@@ -43,7 +43,7 @@ DOMAIN = b"spikemesh/4 record\0"
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
 MAX_RECORD_BYTES = 30 << 10
-"""Upper bound on the size of an encoded record. Only a pool can have more than 2,720 bytes."""
+"""Upper bound on the size of an encoded record. Only a pool can have more than 2,730 bytes."""
 
 MAX_ENTRY_NAME_BYTES = 32
 MAX_ENTRY_UPDATES = 127
@@ -225,6 +225,8 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from check_range("length of the name", len(body.name), 0, MAX_LABEL_CHARS)
     if body.loss_change is not None and not math.isfinite(body.loss_change):
         yield f"loss_change must be finite, got {body.loss_change}"
+    if body.delay is not None and not 0 <= body.delay < math.inf:
+        yield f"delay must be finite and not negative, got {body.delay}"
 
 
 def _find_pool_problems(body: Update) -> Iterator[str]:

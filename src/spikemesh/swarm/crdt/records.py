@@ -191,6 +191,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         name: The display name of the node that trained the update. It is untrusted text.
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
         disagrees: Whether the worker's updates point another way than the others', which suggests different data.
+        delay: Set by a guest. It is for how many rounds the guest trains on before it has merged the pool with its
+            update, as measured during this round. A sealer takes shorter steps if its pools are late.
     """
 
     run_id: bytes
@@ -211,6 +213,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     name: str = ""
     loss_change: float | None = None
     disagrees: bool = False
+    delay: float | None = None
 
     @property
     def worker(self) -> bytes:

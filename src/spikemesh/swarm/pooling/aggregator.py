@@ -302,7 +302,10 @@ class Aggregator:
         factors = [min(1.0, max_norm / candidate.norm) / num_workers for candidate in used]
         mean = WeightedSum([candidate.delta for candidate in used], factors)
         fraction = compute_pool_fraction(num_sealers)
-        return self._outer.compute_pool(mean, previous, num_workers=num_workers, fraction=fraction)
+        # Keys that exaggerate their delay can shorten the step only if they are two thirds of the batch.
+        delays = sorted(candidate.update.delay or 0.0 for candidate in used)
+        delay = delays[len(delays) // 3]
+        return self._outer.compute_pool(mean, previous, num_workers=num_workers, fraction=fraction, delay=delay)
 
     def _apply(self, theta: Vector, pool: Blob) -> Vector:
         """Return the weights `theta` [A] plus the encoded `pool`."""

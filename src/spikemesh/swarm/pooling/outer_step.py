@@ -36,6 +36,10 @@ MAX_OUTER_LR = 4.0
 MAX_PLAIN_OUTER_LR = 1.6
 """The limit for other tensors than matrices. A gain that every guest corrects in full would oscillate from 2 on."""
 
+PROMPT_DELAY = 0.25
+MAX_DELAY = 2.0
+"""Up to the first delay, in rounds, `MAX_OUTER_LR` is stable. A longer delay than the second counts as that."""
+
 MIN_MATRIX_SIDE = 16
 """A tensor with a shorter side, such as the kernel of a convolution per channel, is not treated as a matrix."""
 
@@ -46,9 +50,17 @@ REMAINDER_BYTES = 4
 """The size of a remainder, per parameter. A sealer has two of them while it closes a batch."""
 
 
-def compute_outer_lr(num_workers: float) -> float:
-    """Return the outer learning rate. More workers average out more noise, so they can take longer steps."""
-    return min(math.cbrt(num_workers), MAX_OUTER_LR)
+def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
+    """Return the outer learning rate. More workers average out more noise, so they can take longer steps.
+
+    Args:
+        delay: For how many rounds guests train on before they have merged a pool. They correct the same errors again
+            in that time, so long steps would overshoot.
+    """
+    delay = min(max(PROMPT_DELAY, delay), MAX_DELAY)
+    # On average, a guest's steps are also half a round old when its round ends.
+    stable_lr = MAX_OUTER_LR * (0.5 + PROMPT_DELAY) / (0.5 + delay)
+    return min(math.cbrt(num_workers), stable_lr)
 
 
 def orthogonalize(matrix: Floats) -> Floats:
@@ -104,7 +116,7 @@ class OuterStep:
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def compute_pool(
-        self, mean: Vector, previous: Vector | None, *, num_workers: float, fraction: float
+        self, mean: Vector, previous: Vector | None, *, num_workers: float, fraction: float, delay: float = 0.0
     ) -> tuple[Blob, Vector]:
         """Return the encoded delta of a pool, and the next remainder [A].
 
@@ -113,17 +125,19 @@ class OuterStep:
             previous: The remainder [A] after the last pool, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.
             fraction: The fraction of the coordinates that the pool changes.
+            delay: See `compute_outer_lr`.
         """
         remainder = ScratchVector(self.num_coordinates, self.scratch_folder)
         for span in iter_tiles(self.num_coordinates):
             remainder[span] = mean[span]  # Whole tiles are the cheapest to add up. The next loop replaces them.
 
-        outer_lr = compute_outer_lr(num_workers)
+        matrix_lr = compute_outer_lr(num_workers, delay)
+        plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late pools did harm.
         for span, matrix_shape in self._iter_parts():
             if matrix_shape is None:
-                step = np.float32(min(outer_lr, MAX_PLAIN_OUTER_LR)) * remainder[span]
+                step = np.float32(plain_lr) * remainder[span]
             else:
-                step = np.float32(outer_lr) * orthogonalize(remainder[span].reshape(matrix_shape)).ravel()
+                step = np.float32(matrix_lr) * orthogonalize(remainder[span].reshape(matrix_shape)).ravel()
             remainder[span] = step if previous is None else previous[span] + step
 
         tiles = self._extract_tiles(remainder, fraction)

@@ -104,6 +104,7 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
         "version_vector": (bytes(7), bytes(8 * 257), "", 0),
         "name": ("x" * 33, b"x", None),
         "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
+        "delay": (math.nan, math.inf, -0.5, 1, "1"),
     }
 
 
