@@ -34,7 +34,7 @@ from benchmarks.swarm.speedup_parts.plot import plot_speedups
 from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, Setup, SwarmRun
-from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER
+from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER, TRANSFORMER_GUESTS
 from spikemesh.diloco.outer import step
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling import outer_step
@@ -52,6 +52,8 @@ def make_adamw_curve(lab: Lab, setup: Setup) -> LoneCurve:
 
 
 def get_largest_swarm(setup: Setup) -> SwarmRun:
+    if setup is TRANSFORMER:
+        return TRANSFORMER_GUESTS
     return SwarmRun(setup=setup, workers=64 if setup is SHORT else 32)
 
 
@@ -98,8 +100,8 @@ def measure_short(report: Report, lab: Lab) -> None:
 
 def measure_long(setup: Setup, report: Report, lab: Lab) -> None:
     curve = make_adamw_curve(lab, setup)
-    for workers, target in LONG_TARGETS.items():
-        report_swarm(report, lab, SwarmRun(setup=setup, workers=workers), curve, target)
+    for run in (SwarmRun(setup=setup, workers=1), SwarmRun(setup=setup, workers=4), get_largest_swarm(setup)):
+        report_swarm(report, lab, run, curve, LONG_TARGETS[run.workers])
     report_curve(report, "adamw", setup, curve)
 
 
@@ -148,7 +150,7 @@ def measure_plain(setup: Setup, report: Report, lab: Lab) -> None:
         mock.patch.multiple(outer_step, MIN_MATRIX_SIDE=1 << 30, MAX_PLAIN_OUTER_LR=2.6),
         mock.patch.object(step, "MAX_GUEST_MOMENTUM", 0.7),
     ):
-        plain = report_swarm(report, lab, replace(ours, overrides=MUON, label="plain"), curve)
+        plain = report_swarm(report, lab, replace(ours, overrides={**ours.overrides, **MUON}, label="plain"), curve)
     gain = compute_speedup(lab.measure_swarm(ours), curve) / plain
     report.at_least("gain", gain, "times", target=MIN_ORTHOGONALIZATION_GAIN, note="of orthogonalizing, with AdamW")
 

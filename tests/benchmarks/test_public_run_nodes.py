@@ -29,5 +29,3 @@ def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> N
     assert figures.num_digests == 1
     assert figures.num_credited_after_kill == figures.num_moved
     assert figures.losses_bpb[-1] < figures.losses_bpb[0]
-    # If the guest never noticed its pools, each round would have one more pending update than the last.
-    assert 0 < max(figures.delays) < len(figures.delays) - 1

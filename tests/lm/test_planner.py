@@ -21,7 +21,7 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.presets.speedups import MEASURED_SPEEDUPS
+from spikemesh.lm.presets.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
 from spikemesh.lm.sealer_plan import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
 from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
 from spikemesh.run.config.parsing import parse_tokens
@@ -229,6 +229,7 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
         part = {20: "short", 240: quoted.model}[quoted.num_rounds]
         measured = read_results(f"speedup.{part}")[f"{quoted.worker}s{quoted.num_workers}.speedup"]
         assert quoted.speedup == round(measured, 1), quoted
+    assert LATE_SPEEDUP.speedup == round(read_results("speedup.short.late")["guests64_late.speedup"], 1)
 
 
 def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:

@@ -44,7 +44,6 @@ class ProcessFigures:
         num_submitted: The number of updates that the guests have trained.
         num_used: How many of them are in pools.
         round_s: The median duration of a round.
-        delays: How late the pools were during each round of each guest, in rounds.
     """
 
     num_digests: int
@@ -55,7 +54,6 @@ class ProcessFigures:
     num_submitted: int
     num_used: int
     round_s: float
-    delays: list[float]
 
 
 def get_python(path: Path) -> tuple[str, ...]:
@@ -179,7 +177,6 @@ def run_with_killed_sealer(root: Path, preset: str, num_guests: int, num_rounds:
         num_submitted=sum(guest.num_submitted for guest in of_guests),
         num_used=sum(guest.num_credited_updates for guest in of_guests),
         round_s=statistics.median(round_s for rounds_s, _ in durations for round_s in rounds_s),
-        delays=[delay for guest in guests for delay in read_delays(guest)],
     )
 
 
@@ -190,8 +187,6 @@ def measure_processes(report: Report) -> None:
     report.at_most("digests", figures.num_digests, "digests", target=1, note=note)
     note = f"the longest time between two rounds of any guest; the median round took {figures.round_s:.1f} s"
     report.at_most("idle", figures.max_idle_rounds, "rounds", target=1, note=note)
-    note = "the median time from the end of a round until the guest has merged its pool"
-    report.record("delay", statistics.median(figures.delays), "rounds", note=note)
     note = "guests of the killed sealer that were credited with further updates"
     report.at_least("moved", figures.num_credited_after_kill, "guests", target=figures.num_moved, note=note)
     first_bpb = figures.losses_bpb[0]

@@ -17,6 +17,9 @@ LR_FACTOR = 1.5
 MAX_SEARCHED_TOKENS = 1_000_000
 """Up to this length, a search tunes the batch and the rate. Longer runs try only whether to double the batch."""
 
+MAX_TUNED_TOKENS = 8_000_000
+"""Still longer runs keep the last setting. Just below this length, both batches end within 0.004 bits per byte."""
+
 
 class Setting(NamedTuple):
     """The batch size, and the learning rate as the setup's own times `LR_FACTOR ** lr_exponent`."""
@@ -87,7 +90,7 @@ class LoneCurve:
             # Noise can end a search early, and tuning must never do worse than the setup's own options.
             candidates = self._search(num_tokens, setting), Setting(self._setup.load_preset().train.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
-        elif self._is_tuned:
+        elif self._is_tuned and num_tokens <= MAX_TUNED_TOKENS:
             # The transformer's loss rose with a higher rate, even in larger batches.
             lr_step = 1 if self._setup.shape is None else 0
             larger = Setting(2 * setting.batch_size, setting.lr_exponent + lr_step)

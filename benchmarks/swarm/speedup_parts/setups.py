@@ -25,6 +25,9 @@ TRANSFORMER = Setup(
     shape=Shape(vocab_size=512, width=64, hidden=160, num_layers=3, num_heads=2, qk_norm=True),
 )
 
+TRANSFORMER_GUESTS = SwarmRun(setup=TRANSFORMER, workers=32, overrides={"train.learning_rate": 0.009})
+"""The learning rate is the better of two in 60 rounds on WikiText-2. Smaller swarms use that of the lone worker."""
+
 MUON = {"train.optimizer": "muon"}
 
 SHORT_MEMBERS = SwarmRun(setup=SHORT, workers=16, sealers=0, delay=0.1, overrides=MUON | {"train.learning_rate": 0.02})

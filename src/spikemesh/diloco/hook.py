@@ -264,6 +264,7 @@ class StepHook:
         # After any other outcome, the outer optimizer may lack the last update, which the model must keep.
         if outcome is Outcome.CONTINUE:
             self._learner.update_model()
+            self._rounds.note_weights_in_model()
             self.is_publishing = False
         elif outcome is Outcome.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress(self._learner.state())

@@ -20,6 +20,7 @@ from spikemesh.swarm.crdt.moderation import AddSealer, Rollback, SetBudget
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import MIN_UPDATES_PER_BUDGET
 from spikemesh.swarm.roles import guest_places
+from spikemesh.swarm.roles.schedule import MIN_LEAD_SHARE
 from tests.support.sim import VirtualClock
 from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel
 from tests.swarm.node.cluster import ROUND_TOKENS, STEP_TOKENS, USER_PAUSE, NumpyTrainer, make_virtual_volunteer
@@ -116,6 +117,9 @@ def test_each_pool_has_one_update_of_every_guest_with_all_its_steps(tmp_path: Pa
         for guest, step_s in zip(guests, steps_s.values(), strict=True):
             assert guest.trainer.step >= 10 * ROUND_S / step_s - 1 and guest.num_lost_steps == 0
             assert len(guest.trainer.rebased_on) >= 10, "each pool is taken in at once"
+            # An update is handed over a little before its pool, and the guest takes that in after a whole step.
+            max_delay = MIN_LEAD_SHARE + 3 * step_s / ROUND_S
+            assert MIN_LEAD_SHARE <= guest.node.ledger.outbox.newest.body.delay <= max_delay
         tokens_per_s = sum(STEP_TOKENS / step_s for step_s in steps_s.values())
         remaining_tokens = sealer.ledger.records.budget_tokens - sealer.ledger.records.num_tokens
         assert guests[0].worker.statistics().eta_s == pytest.approx(remaining_tokens / tokens_per_s, rel=0.2)

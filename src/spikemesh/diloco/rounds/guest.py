@@ -21,7 +21,8 @@ class DelayMeter:
     No clock is needed.
 
     Attributes:
-        num_pending: The number of this guest's updates since the last one in the weights that it trains.
+        num_pending: The number of this guest's updates since the last one in the weights that it trains. An update
+            that was not used thus counts until a later one is, which errs on the side of shorter outer steps.
     """
 
     def __init__(self) -> None:

@@ -237,9 +237,12 @@ class RoundManager:
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
+        return theta
+
+    def note_weights_in_model(self) -> None:
+        """Note that the next step trains on the weights that were last taken."""
         if self.is_guest:
             self.delay_meter.num_pending = max(0, self._seq - self.records.find_max_seq(self._node.id))
-        return theta
 
     def _materialize(self, replica: Replica) -> Vector:
         self._last_replica = ref(replica)

@@ -40,6 +40,10 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 32, 240, "spiking", 14.8),
     Speedup("guest", 32, 240, "transformer", 10.9),
 )
+"""The guests' pools arrived a quarter of a round after their round had ended."""
+
+LATE_SPEEDUP = Speedup("guest", 64, 20, "spiking", 3.3)
+"""Here they arrived after a whole round, as they would in a large swarm."""
 
 
 def count_needed_rounds(num_workers: int) -> int:

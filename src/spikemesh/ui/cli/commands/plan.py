@@ -17,7 +17,7 @@ import msgspec
 import typer
 
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
-from spikemesh.lm.presets.speedups import MEASURED_MODELS, MEASURED_SPEEDUPS
+from spikemesh.lm.presets.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
@@ -340,6 +340,8 @@ def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         num_workers, worker, num_rounds = swarm
         speedups = ", ".join(f"{result.speedup:.1f} ({result.model})" for result in results)
         yield f"  {format_count(num_workers, worker)}", f"in {num_rounds} rounds: {speedups}"
+    late = f"{LATE_SPEEDUP.num_workers} guests in {LATE_SPEEDUP.num_rounds} rounds: {LATE_SPEEDUP.speedup:.1f}"
+    yield "  with late pools", f"{late}, if pools take a whole round to arrive, as in a large swarm"
     yield "source", f"{MEASURED_MODELS}, so they are no prediction for this run"
     most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
     if plan.scenario.num_workers > most_workers:
