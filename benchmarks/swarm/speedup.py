@@ -10,10 +10,10 @@ have three sealers that screen them, and each pool arrives a quarter of a round 
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
     SETUP.mixed          32 guests with speeds from 1 to 8, a quarter of whom is replaced every 20 rounds
     SETUP.plain          the largest swarm without orthogonalization at the sealers, but with Muon at the guests
-    short.late           64 guests whose pools arrive a whole round late
+    SETUP.late           the largest swarm, whose pools arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
 
-SETUP is `spiking` or `transformer`, and for `peers` also `short`. Each of those parts trains for up to an hour more.
+SETUP is one of the first three parts, and --part lists the combinations. Each trains for up to an hour more.
 
 Finished runs are cached in benchmarks/results/speedup, so an interrupted benchmark resumes, and two processes can work
 on different parts. With --commit, the plot benchmarks/results/speedup.svg is drawn again.
@@ -138,8 +138,8 @@ def measure_mixed(setup: Setup, report: Report, lab: Lab) -> None:
     report.at_least(f"{mixed.name}.share", share, "fraction", target=MIN_MIXED_SHARE, note=note)
 
 
-def measure_late(report: Report, lab: Lab) -> None:
-    report_swarm(report, lab, replace(get_largest_swarm(SHORT), delay=1.0, label="late"), make_adamw_curve(lab, SHORT))
+def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
+    report_swarm(report, lab, replace(get_largest_swarm(setup), delay=1.0, label="late"), make_adamw_curve(lab, setup))
 
 
 def measure_plain(setup: Setup, report: Report, lab: Lab) -> None:
@@ -158,11 +158,12 @@ def measure_plain(setup: Setup, report: Report, lab: Lab) -> None:
 PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short": measure_short,
     "short.peers": partial(measure_peers, SHORT),
-    "short.late": measure_late,
+    "short.late": partial(measure_late, SHORT),
     "spiking": partial(measure_long, SPIKING),
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.plain": partial(measure_plain, SPIKING),
     "spiking.mixed": partial(measure_mixed, SPIKING),
+    "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
     "transformer.peers": partial(measure_peers, TRANSFORMER),
     "transformer.plain": partial(measure_plain, TRANSFORMER),

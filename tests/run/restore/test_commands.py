@@ -22,7 +22,7 @@ from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
-from spikemesh.run.restore.points import HOUR_S
+from spikemesh.run.restore.points import HOUR_S, RestorePoint
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.identity import Identity
@@ -47,7 +47,8 @@ def template(tmp_path_factory: pytest.TempPathFactory, text: Path) -> PoisonedRu
     *older, point = spikemesh.open(template.path).restore_points()
     for other in older:
         other.path.unlink()
-    point.path.rename(replace(point, time_s=point.time_s - HOUR_S).path)
+    earlier = RestorePoint(point.folder, point.number, point.time_s - HOUR_S, is_pinned=False)
+    point.path.rename(earlier.path)
     return template
 
 
