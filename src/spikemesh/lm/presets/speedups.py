@@ -38,7 +38,7 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 4, 240, "spiking", 3.6),
     Speedup("guest", 4, 240, "transformer", 3.0),
     Speedup("guest", 32, 240, "spiking", 14.8),
-    Speedup("guest", 32, 240, "transformer", 10.9),
+    Speedup("guest", 32, 240, "transformer", 10.7),
 )
 """The guests' pools arrived a quarter of a round after their round had ended."""
 
