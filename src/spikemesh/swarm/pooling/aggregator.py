@@ -303,7 +303,7 @@ class Aggregator:
         mean = WeightedSum([candidate.delta for candidate in used], factors)
         fraction = compute_pool_fraction(num_sealers)
         # Keys that exaggerate their delay can shorten the step only if they are two thirds of the batch. A third
-        # can hide a delay, but that gets them no longer a step than a prompt swarm takes.
+        # can hide a delay, but that only restores the rate of a swarm without delay.
         delays = sorted(candidate.update.delay or 0.0 for candidate in used)
         delay = delays[len(delays) // 3]
         return self._outer.compute_pool(mean, previous, num_workers=num_workers, fraction=fraction, delay=delay)
