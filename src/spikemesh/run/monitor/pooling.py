@@ -108,10 +108,16 @@ REASONS = {
         "this node is new, and new guests together get only a small share of each pool",
         "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
     ),
+    "harmful": Reason(
+        "the pool raised the loss with it, and not without it",
+        "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",
+    ),
     "withheld": Reason(
-        "the sealer has discarded the pool that it was in, which raised the loss or could not be checked",
-        "Another guest's update may be the cause. If this goes on, check that you train on the run's own dataset, and "
-        "tell the run's admin.",
+        "the sealer could not check or publish the pool that it was in", "If this goes on, tell the run's admin."
+    ),
+    "lost": Reason(
+        "a sealer has taken it, but no pool with it has arrived",
+        "The sealer may have stopped. If this goes on, check your network, and tell the run's admin.",
     ),
 }
 """The words for each `Rejection`."""

@@ -175,8 +175,12 @@ class Rejection(StrEnum):
     """The key's recent updates do not lower the loss on the sealer's private data."""
     NEW_KEY_LIMIT = "new key limit"
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
+    HARMFUL = "harmful"
+    """The pool raised the loss with this update, and not without it. The key loses its standing."""
     WITHHELD = "withheld"
-    """The whole pool was not published, because it would have raised the loss or the sealer could not check it."""
+    """The sealer could not check or publish the pool."""
+    LOST = "lost"
+    """A sealer has taken the update, but no pool credits it. The guest finds this out by itself."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):

@@ -19,6 +19,7 @@ FAULTS = frozenset(
         Rejection.OVERSIZED,
         Rejection.COPY,
         Rejection.LOW_REPUTATION,
+        Rejection.HARMFUL,
     }
 )
 """The rejections that say something about the guest. The others can happen to anybody."""
