@@ -85,6 +85,7 @@ class Code(StrEnum):
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
     BATCH_CLOSED = auto()
+    HARMFUL_GUESTS = auto()
     POOLING_FAILED = auto()
 
     # Events of buckets
@@ -163,12 +164,12 @@ class Code(StrEnum):
     BRANCH_WAITING = auto()
     BUDGET_NEARLY_FULL = auto()
     POOLING_PAUSED = auto()
+    GUEST_WORK_UNUSED = auto()
 
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()
     UPDATE_NOT_MERGED = auto()
     UPDATES_NOT_USED = auto()
-    NO_SEALER_FOR_GUEST = auto()
     NOT_ADVANCING = auto()
     NEURONS_SILENT = auto()
     DATASET_UNREACHABLE = auto()

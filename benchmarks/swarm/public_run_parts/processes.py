@@ -23,7 +23,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.swarm.roles.submitter import rank_sealers
+from spikemesh.swarm.roles.sealer_choice import rank_sealers
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 
 LOCAL = ("--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0")

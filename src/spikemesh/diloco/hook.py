@@ -6,7 +6,7 @@ the weights in training. Only one job exists at a time. The `Learner` works on t
 node's side, whose `rounds` counts rounds and publishes them.
 
 A member's round has a number of steps. A guest's ends when its sealer wants the update, and a guest that has reached
-the limit on an update's tokens waits for that.
+the limit on an update's tokens waits for that. It also waits while no sealer takes or uses its work.
 
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. On a
 GPU, and with `attach`, they run in the background on a copy of the weights. Decisions 050 and 062 have the reasons.
@@ -154,7 +154,7 @@ class StepHook:
         learner = self._learner
         if self._rounds.is_guest:
             is_late = self._rounds.guest.elapsed_share >= MAX_LAG if self.is_publishing else self._is_round_over
-            return is_late or self._is_guest_at_limit()
+            return is_late or self._must_guest_wait()
         if self.is_publishing:
             return learner.round_steps >= learner.round_length.max_lag_steps
         return learner.is_round_over
@@ -165,9 +165,9 @@ class StepHook:
             return self._learner.round_steps > 0 and self._rounds.guest.is_due
         return self._learner.is_round_over
 
-    def _is_guest_at_limit(self) -> bool:
+    def _must_guest_wait(self) -> bool:
         learner = self._learner
-        return self._rounds.is_guest and self._rounds.guest.is_at_limit(learner.round_steps, learner.round_tokens)
+        return self._rounds.is_guest and self._rounds.guest.must_wait(learner.round_steps, learner.round_tokens)
 
     # --- In the loop's thread
 
@@ -238,7 +238,7 @@ class StepHook:
             elif rounds.is_rebase_due and self._rebase_timer.may_start(is_guest=rounds.is_guest):
                 self._rebase_timer.start()
                 self.job = self._start_job(self._rebase())
-            elif self._is_guest_at_limit():
+            elif self._must_guest_wait():
                 self.job = self._start_job(self._wait_for_guest_round())
             else:
                 return
@@ -294,7 +294,7 @@ class StepHook:
         return Outcome.CONTINUE
 
     async def _wait_for_guest_round(self) -> Outcome:
-        await self._worker.call(self._rounds.wait_for_guest_round(self._is_guest_at_limit))
+        await self._worker.call(self._rounds.wait_for_guest_round(self._must_guest_wait))
         return Outcome.CONTINUE
 
     async def _rebase(self) -> Outcome:

@@ -224,7 +224,7 @@ async def run_node(
         old_key_file = "" if old_key_path is None else old_key_path.name
         text = (
             "another node is training with this node's key, probably from a copy of its folder. This node restarts "
-            f"with a new key. All updates still count, and the old key is saved as {old_key_file}"
+            f"with a new key. Its merged updates still count, and the old key is saved as {old_key_file}"
         )
         session.node.events.emit(Notice.warning(Code.IDENTITY_RENEWED, text, old_key_file=old_key_file))
         was_sealer = session.node.role == "sealer"

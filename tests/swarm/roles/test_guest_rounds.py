@@ -14,7 +14,8 @@ from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
-from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S
+from spikemesh.run.monitor.collect import collect_statistics
+from spikemesh.run.monitor.health import diagnose, find_notices
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer, Rollback, SetBudget
 from spikemesh.swarm.node import Node
@@ -172,18 +173,18 @@ def test_killed_sealer_costs_at_most_two_rounds(tmp_path: Path, phase: float) ->
     run_public(scenario, make_genesis())
 
 
-def test_no_work_is_lost_while_the_only_sealer_is_away_for_ten_rounds(tmp_path: Path) -> None:
-    max_steps = 40
-
+def test_guest_pauses_and_loses_no_work_while_the_only_sealer_is_away_for_ten_rounds(tmp_path: Path) -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
         guest = await start_guest(mesh, model, tmp_path)
         await mesh.clock.sleep(3.5 * ROUND_S)
         await mesh.stop(0)
         await mesh.clock.sleep(10 * ROUND_S)
-        assert guest.trainer.learner.round_steps == max_steps
-        assert guest.worker.statistics().pause_reason.code == Code.PAUSED_FOR_SEALER
-        assert Code.NO_SEALER_FOR_GUEST in find_codes(guest.node)
+        assert guest.trainer.step <= (3.5 + 2.25) * ROUND_S
+        stats = replace(collect_statistics(guest.node), worker=guest.worker.statistics())
+        health = diagnose(stats, tmp_path, is_running=True, now_s=stats.time_s)
+        assert (health.code, health.fields) == (Code.PAUSED_FOR_SEALER, {"obstacle": "unreachable"})
+        assert [notice.text for notice in find_notices(stats)] == ["no peer is reachable"]
 
         await mesh.join(0, pooling=model.pooling)
         for _ in range(2):
@@ -191,7 +192,7 @@ def test_no_work_is_lost_while_the_only_sealer_is_away_for_ten_rounds(tmp_path: 
         assert guest.num_lost_steps == 0
         assert guest.worker.statistics().state == "training" and not find_codes(guest.node)
 
-    run_public(scenario, make_genesis(max_steps))
+    run_public(scenario, make_genesis())
 
 
 def test_guest_at_its_limit_waits_in_silence_and_follows_a_raised_budget(tmp_path: Path) -> None:
@@ -215,7 +216,7 @@ def test_guest_without_a_place_pauses_until_it_has_one(tmp_path: Path, monkeypat
         with monkeypatch.context() as patch:
             patch.setattr(guest_places, "MAX_NEW_KEYS", 0)
             guest = await start_guest(mesh, model, tmp_path)
-            await mesh.clock.sleep(QUIET_OBSTACLE_S + ROUND_S)
+            await mesh.clock.sleep(2.5 * ROUND_S)
             assert guest.worker.statistics().pause_reason.fields == {"obstacle": "full"}
             assert not guest.trainer.updates
         await guest.wait_for_credit(mesh)
@@ -250,7 +251,7 @@ def test_guest_starts_again_after_a_rollback(tmp_path: Path, max_steps: int) -> 
         await mesh.decide(Rollback(next(iter(sealer.ledger.records)).id))
         await mesh.wait_until(lambda: guest.trainer.num_resets == 1, timeout_s=3)
         await guest.wait_for_credit(mesh)
-        assert guest.node.submitter.totals.num_unused == 0
+        assert guest.node.submitter.sent.num_unused == 0
 
     run_public(scenario, make_genesis(max_steps))
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from spikemesh.run.monitor.pooling import OBSTACLES, REASONS
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
-from spikemesh.swarm.roles.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, GuestLog
+from spikemesh.swarm.roles.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, RECENT_ROUNDS, GuestLog
 from spikemesh.swarm.roles.guest_places import NewKeyPlaces
 from spikemesh.swarm.roles.submitter import Obstacle
 from tests.support.sim.fixtures import make_update
@@ -42,6 +42,22 @@ def test_flood_does_not_displace_an_established_guest_or_a_persistent_offender()
         log.add(replace(update, signer=number.to_bytes(32)), Rejection.INVALID)
     assert len(log.get_outcomes(update.signer)) == 2 and not log.get_outcomes(KEYS[0])
     assert log.screened[update.signer].num_updates == 2 and len(log.screened) == MAX_SCREENED_KEYS
+
+
+def test_share_of_used_work_is_recent_and_neither_a_flood_nor_a_demotion_hides_it() -> None:
+    update = make_update(1, 1)[0].body
+    established = {update.signer}
+    log = GuestLog(lambda key: key in established)
+    for rejection in (None, Rejection.HARMFUL, Rejection.FINISHED):
+        log.add(update, rejection)
+        established.clear()
+        for key in KEYS[:MAX_NEW_KEYS]:
+            log.add(replace(update, signer=key), None if key[-1] % 2 else Rejection.INVALID)
+        log.end_round()
+    assert log.recent == {None: 1, Rejection.HARMFUL: 1}
+    for _ in range(RECENT_ROUNDS):
+        log.end_round()
+    assert not log.recent
 
 
 def test_each_rejection_has_words() -> None:

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from spikemesh.notices import Code
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
-from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
 from spikemesh.swarm.crdt.moderation import AddSealer
@@ -22,7 +21,8 @@ from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_ROUND_S
 from spikemesh.swarm.roles import guest_queue
 from spikemesh.swarm.roles.guest_queue import MAX_ESTABLISHED_ATTEMPTS
 from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
-from spikemesh.swarm.roles.submitter import MAX_POLL_S, rank_sealers
+from spikemesh.swarm.roles.sealer_choice import rank_sealers
+from spikemesh.swarm.roles.submitter import MAX_POLL_S, MIN_TRANSFER_PATIENCE_S
 from tests.support.sim import VirtualClock
 from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import make_update, peer_id
@@ -320,9 +320,7 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
         guest.signal = -1
         await guest.train(2)
         await mesh.clock.sleep(ROUND_S)
-        assert guest.node.submitter.totals.num_unused == 2, (
-            "it learns the last outcome although it has stopped training"
-        )
+        assert guest.node.submitter.sent.num_unused == 2, "it learns the last outcome although it has stopped training"
         assert not find_codes(guest.node)
         await guest.train(2)
         await mesh.clock.sleep(ROUND_S)
@@ -340,21 +338,20 @@ def test_guest_is_told_only_when_its_work_keeps_being_wasted() -> None:
     run_public(scenario)
 
 
-def test_guest_is_warned_while_its_update_does_not_get_through() -> None:
+def test_guest_pauses_while_its_update_does_not_get_through() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         await mesh.join(0, pooling=model.pooling)
         guest = await join_guest(mesh, model)
         mesh.is_withheld = lambda digest: True
         await guest.train(1)
-        await mesh.clock.sleep(QUIET_OBSTACLE_S / 2)
-        assert not find_codes(guest.node)
-        await mesh.clock.sleep(QUIET_OBSTACLE_S)
-        (notice,) = find_notices(collect_statistics(guest.node))
-        assert (notice.code, notice.fields["obstacle"]) == (Code.NO_SEALER_FOR_GUEST, "undelivered")
+        await mesh.clock.sleep(MIN_TRANSFER_PATIENCE_S / 2)
+        assert guest.node.submitter.obstacle is None
+        await mesh.clock.sleep(MIN_TRANSFER_PATIENCE_S)
+        assert guest.node.submitter.obstacle == "undelivered"
 
         mesh.is_withheld = lambda digest: False
         await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=3 * ROUND_S)
-        assert not find_codes(guest.node)
+        assert guest.node.submitter.obstacle is None
 
     run_public(scenario)
 

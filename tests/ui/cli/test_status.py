@@ -68,6 +68,9 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         ),
         pooling=PoolingStatistics(
             num_guests=200,
+            num_recent=40,
+            num_recent_used=36,
+            main_reason="low reputation",
             screened=(ScreenedGuest(id=AUTHOR, name="\x1b[2J\n", reputation=-0.75, num_rejected=5, reason="empty"),),
         ),
         budget_bytes=4 * 10**9,
@@ -119,6 +122,7 @@ def test_output_wraps_without_truncation(
         "2.00epochs",
         "3.00MB",
         "21updates",
+        "90%of40recentupdatesfromnewguests(maincause:lowreputation)",
         "-0.75",
         "[/red]" + "W" * 26,
         "risenfrom1.443bpbto2.885bpb",

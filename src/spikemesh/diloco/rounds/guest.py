@@ -6,7 +6,7 @@ A member counts steps, but a guest trains until its sealer wants the update.
 from __future__ import annotations
 
 from spikemesh.notices import Notice
-from spikemesh.run.monitor.pooling import QUIET_OBSTACLE_S, describe_guest_pause
+from spikemesh.run.monitor.pooling import describe_guest_pause
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.schedule import get_max_update_tokens, get_round_s
 
@@ -86,16 +86,15 @@ class GuestTimer:
         """The time since the last round ended, as a share of a round."""
         return (self._now_s() - self._round_end_s) / self.round_s
 
-    def is_at_limit(self, num_steps: int, num_tokens: int) -> bool:
-        """Return whether a round with one more step would have more tokens than a sealer credits."""
+    def must_wait(self, num_steps: int, num_tokens: int) -> bool:
+        """Return whether the guest is paused, or one more step would exceed the tokens that a sealer credits."""
+        if self._node.submitter.obstacle is not None:
+            return True
         if num_steps == 0:
             return False
         return num_tokens + num_tokens // num_steps > get_max_update_tokens(self._node.ledger.records)
 
     def get_pause_reason(self) -> Notice | None:
-        """Return why a guest at its limit is paused, or None if it only waits for the end of the round."""
-        submitter = self._node.submitter
-        obstacle = submitter.obstacle
-        if obstacle is None or submitter.hindered_s <= QUIET_OBSTACLE_S:
-            return None
-        return describe_guest_pause(obstacle)
+        """Return why a waiting guest is paused, or None if it only waits for the end of the round."""
+        obstacle = self._node.submitter.obstacle
+        return None if obstacle is None else describe_guest_pause(obstacle)

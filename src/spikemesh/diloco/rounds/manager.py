@@ -260,9 +260,9 @@ class RoundManager:
         """Wait while training is paused."""
         await self._wait_unless_stopping(self._wait_until_ready)
 
-    async def wait_for_guest_round(self, is_at_limit: Callable[[], bool]) -> None:
+    async def wait_for_guest_round(self, must_wait: Callable[[], bool]) -> None:
         """Wait while a guest may take no further step, until its update is due or training is interrupted."""
-        await self._wait_unless_stopping(partial(self._wait_for_guest_round, is_at_limit))
+        await self._wait_unless_stopping(partial(self._wait_for_guest_round, must_wait))
 
     async def _wait_unless_stopping(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if self.is_stopping:
@@ -280,8 +280,8 @@ class RoundManager:
         self.pause_reason = None
         self._node.submitter.set_training(not self.is_finished)
 
-    async def _wait_for_guest_round(self, is_at_limit: Callable[[], bool]) -> None:
-        while is_at_limit() and not (self.guest.is_due or self.is_interrupted or self.is_finished):
+    async def _wait_for_guest_round(self, must_wait: Callable[[], bool]) -> None:
+        while must_wait() and not (self.guest.is_due or self.is_interrupted or self.is_finished):
             self.pause_reason = self.guest.get_pause_reason()
             await self._node.clock.sleep(min(PAUSE_POLL_S, self.guest.round_s / MIN_POLLS_PER_ROUND))
         self.pause_reason = None

@@ -128,17 +128,15 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
     records = node.ledger.records
     credit = records.count_credit(node.id)
     entry = records.guests.get(node.id)
-    totals = node.submitter.totals
+    sent = node.submitter.sent
     return GuestStatistics(
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
         is_established=entry is not None and entry.is_established,
-        num_submitted=totals.num_submitted,
-        num_unused=totals.num_unused,
-        num_unused_in_a_row=totals.num_unused_in_a_row,
-        last_reason=str(totals.last_reason or ""),
-        obstacle=node.submitter.obstacle or "",
-        hindered_s=node.submitter.hindered_s,
+        num_submitted=sent.num_submitted,
+        num_unused=sent.num_unused,
+        num_unused_in_a_row=sent.num_unused_in_a_row,
+        last_reason=str(sent.last_reason or ""),
     )
 
 
@@ -165,12 +163,17 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
     pool_key = derive_pool_key(node.id)
     num_sealed = sum(tally.num_updates for tally in records.list_tallies(pool_key))
     num_unsealed = sum(record.body.worker == pool_key for record in records.unsealed.values())
+    log = pooler.queue.log
+    reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
     return PoolingStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for entry in guests.values()),
         num_queued=pooler.queue.num_updates,
         num_pools=num_sealed + num_unsealed,
-        num_withheld=pooler.queue.log.num_withheld,
+        num_recent=log.recent.total(),
+        num_recent_used=log.recent[None],
+        is_recent_established=log.is_recent_established,
+        main_reason=next(reasons, ""),
         screened=tuple(screened),
         outage=pooler.outage,
     )

@@ -92,6 +92,9 @@ def diagnose(
             f"this node is starting or stuck: it last reported {format_age(age_s)}",
             hint="If this lasts, check its terminal for errors, and restart it.",
         )
+    pause = None if worker is None else worker.pause_reason
+    if pause is not None and pause.code is Code.PAUSED_FOR_SEALER:  # Its cause is a problem too, which would hide it.
+        return pause
     for problem in _iter_own_problems(stats, is_running=True):
         if problem.level in ("warning", "error"):
             return problem
@@ -192,12 +195,15 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             yield Notice.warning(Code.BUCKET_UNREACHABLE, "a bucket is unreachable", hint=hint, url=bucket.url)
     expects_peers = bool(stats.peers) or stats.role != "sealer"  # A run's founder starts without any.
     if expects_peers and not stats.num_peers and not stats.buckets:
-        yield Notice.warning(
-            Code.NO_PEERS_REACHABLE,
-            "no peer is reachable, so updates will be exchanged later",
-            hint="Check your network. If the peers have new addresses, join again with a fresh ticket. If they are "
-            "training too and the outage lasts many rounds, only the side with more updates will count.",
-        )
+        text = "no peer is reachable"
+        hint = "Check your network. If the peers have new addresses, join again with a fresh ticket."
+        if stats.role != "guest":  # A guest cannot train on its own.
+            text += ", so updates will be exchanged later"
+            hint += (
+                " If they are training too and the outage lasts many rounds, only the side with more updates will "
+                "count."
+            )
+        yield Notice.warning(Code.NO_PEERS_REACHABLE, text, hint=hint)
     if stats.guest is not None:
         yield from iter_guest_problems(stats.guest)
     if stats.pooling is not None:
@@ -245,7 +251,9 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
         return None
 
     free_fraction = max(0, stats.budget_bytes - stats.unsealed_bytes) / max(1, stats.budget_bytes)
-    if sealing.budget_left_s is None:
+    if stats.role == "guest" and code is Code.NO_SEALER_REACHABLE:
+        outlook = "Without a sealer, a guest pauses after two rounds"
+    elif sealing.budget_left_s is None:
         outlook = f"Training pauses when the disk budget is full, and {free_fraction:.0%} of it is left"
     elif sealing.budget_left_s > 0:
         outlook = f"At this rate, the disk budget is full in about {format_duration(sealing.budget_left_s)}"

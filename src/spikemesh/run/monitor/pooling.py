@@ -13,13 +13,14 @@ import msgspec
 
 from spikemesh.errors import advise_upgrade
 from spikemesh.notices import Code, Notice
-from spikemesh.utils.units import format_count, format_duration
+from spikemesh.utils.units import format_count
 
 MIN_UNUSED_IN_A_ROW = 3
 """A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
 
-QUIET_OBSTACLE_S = 30.0
-"""A guest is told that no sealer takes its updates only after this long, because a sealer may just be restarting."""
+MIN_USED_SHARE = 0.8
+MIN_RECENT_UNUSED = 6
+"""A sealer warns if it has used less than this share of its recent updates, and at least this many were not used."""
 
 
 class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,10 +36,6 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_unused_in_a_row: int = 0
     last_reason: str = ""
     """Why the last unused update was not used. It is a key of `REASONS`."""
-    obstacle: str = ""
-    """Why this guest cannot hand over updates now. It is empty, or a key of `OBSTACLES`."""
-    hindered_s: float = 0.0
-    """For how long there has been an obstacle."""
 
 
 class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,12 +61,27 @@ class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of updates that are being downloaded, or wait for the next pool."""
     num_pools: int = 0
     """The number of this sealer's pools in the model."""
-    num_withheld: int = 0
-    """The number of updates that this sealer has discarded with their whole pool since it started."""
+    num_recent: int = 0
+    """The number of updates that this sealer has judged in its last 16 rounds."""
+    num_recent_used: int = 0
+    is_recent_established: bool = False
+    """Whether those numbers cover only established guests. They do if any were active."""
+    main_reason: str = ""
+    """The most frequent reason why those updates were not used. It is empty, or a key of `REASONS`."""
     screened: tuple[ScreenedGuest, ...] = ()
     """Some guests whose updates were rejected. The current cases come first, and then the most frequent ones."""
     outage: str | None = None
     """Why this sealer cannot screen updates now, or None if it can."""
+
+    @property
+    def used_share(self) -> float | None:
+        """The share of the recent updates that were used, or None if there were none."""
+        return self.num_recent_used / self.num_recent if self.num_recent else None
+
+    def describe_use(self) -> str:
+        guests = "established guests" if self.is_recent_established else "new guests"
+        text = f"{self.used_share or 0:.0%} of {format_count(self.num_recent, 'recent update')} from {guests}"
+        return f"{text} (main cause: {self.main_reason})" if self.main_reason else text
 
 
 class Reason(NamedTuple):
@@ -97,7 +109,7 @@ REASONS = {
     ),
     "copy": Reason(
         "it repeats an update that the run already has",
-        "Run only one node with this folder's key, or replace the key with `spikemesh config FOLDER --new-identity`.",
+        "If this goes on, check that no other node trains on the same text with the same seed.",
     ),
     "low reputation": Reason(
         "this node's recent updates do not lower the loss on the sealer's data",
@@ -134,14 +146,15 @@ OBSTACLES = {
         "The sealers may be busy, or your upload may be too slow. If you have limited it, raise the limit "
         "(--max-mbit).",
     ),
+    "unused": Reason("no sealer uses this guest's updates", "It then trains a few rounds, to see whether they count."),
 }
 """The words for each `Obstacle`."""
 
 
 def describe_guest_pause(obstacle: str) -> Notice:
-    """Return why a guest waits that has trained as much as one update may hold."""
+    """Return why a guest is paused."""
     reason = OBSTACLES[obstacle]
-    hint = f"Its work is kept, and training resumes by itself. {reason.hint}"
+    hint = f"Training resumes by itself. {reason.hint}"
     text = f"training is paused because {reason.cause}"
     return Notice.warning(Code.PAUSED_FOR_SEALER, text, hint=hint, obstacle=obstacle)
 
@@ -149,18 +162,8 @@ def describe_guest_pause(obstacle: str) -> Notice:
 def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
     """Yield a notice if this guest's work does not count."""
     reason = REASONS.get(guest.last_reason)
-    obstacle = OBSTACLES.get(guest.obstacle)
-    if obstacle and guest.hindered_s > QUIET_OBSTACLE_S:
-        yield Notice.warning(
-            Code.NO_SEALER_FOR_GUEST,
-            f"this guest has been unable to hand over its work for {format_duration(guest.hindered_s)}, because "
-            f"{obstacle.cause}",
-            hint=f"The work is kept for its next update, and training pauses once that is full. {obstacle.hint}",
-            obstacle=guest.obstacle,
-            hindered_s=guest.hindered_s,
-        )
     # An honest node never sends an invalid update by chance, so one is enough.
-    elif reason and guest.num_unused_in_a_row >= (1 if guest.last_reason == "invalid" else MIN_UNUSED_IN_A_ROW):
+    if reason and guest.num_unused_in_a_row >= (1 if guest.last_reason == "invalid" else MIN_UNUSED_IN_A_ROW):
         make_notice = Notice.info if guest.last_reason in ("new key limit", "finished") else Notice.warning
         yield make_notice(
             Code.UPDATES_NOT_USED,
@@ -173,10 +176,22 @@ def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
 
 
 def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
-    """Yield a notice if this sealer cannot serve its guests."""
+    """Yield a notice if this sealer cannot serve its guests, or leaves much of their work unused."""
     if pooling.outage is not None:
         yield Notice.warning(
             Code.POOLING_PAUSED,
             "this sealer cannot screen its guests' updates, so they go to the other sealers, if there are any",
             hint=f"It tries again every minute. The error was: {pooling.outage}",
+        )
+    num_unused = pooling.num_recent - pooling.num_recent_used
+    is_low = num_unused >= MIN_RECENT_UNUSED and pooling.num_recent_used < MIN_USED_SHARE * pooling.num_recent
+    if is_low and pooling.main_reason != "new key limit":  # That limit ends by itself.
+        yield Notice.warning(
+            Code.GUEST_WORK_UNUSED,
+            f"this sealer has used only {pooling.describe_use()}",
+            hint="If other sealers use more, check this one's text (--eval-data), and run `spikemesh doctor`. "
+            "Otherwise check that the validation loss still falls, and see whom `spikemesh status` lists as "
+            "screened out.",
+            share=pooling.used_share,
+            reason=pooling.main_reason,
         )

@@ -187,9 +187,11 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
     """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta.
 
     Without a `record`, the guest only *checks in*: it asks for a place in a batch, and for the outcomes of its updates.
+    `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
     """
 
     record: EncodedRecord | None = None
+    start_time_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)] = 0.0
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -213,12 +215,14 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
         due_s: When the guest should hand over its next update, in seconds from now.
         max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
+        follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
     """
 
     state: SubmissionState
     due_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
     max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
+    follows_older_process: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):

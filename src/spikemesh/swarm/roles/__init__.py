@@ -9,6 +9,7 @@ Modules:
     guest_queue, guest_places, guest_log: Which of those updates a sealer takes, and what has become of them.
     schedule: When a sealer closes its batches, and when its guests hand over their updates.
     submitter: A guest checks in with a sealer, and delivers its updates.
+    sent_updates: What has become of a guest's own updates.
     sealer_choice: Which sealer a guest asks first, and when it pauses because its updates are not used.
 """
 

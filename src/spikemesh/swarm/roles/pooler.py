@@ -15,10 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, SpikemeshError, StoreCorrupt
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import Receipt, Rejection, decode_record, sign_record
+from spikemesh.swarm.codec import Receipt, Rejection, Submission, decode_record, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
@@ -27,11 +28,14 @@ from spikemesh.swarm.roles.guest_queue import GuestQueue, QueuedUpdate, find_rej
 from spikemesh.swarm.roles.schedule import Schedule, get_max_update_tokens
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
+from spikemesh.utils.units import ID_DIGITS
 
 MAX_OBSERVED = 1024
 """After a start or an absence, a sealer learns the guests' reputations from this many newest updates."""
 
 OUTAGE_RETRY_S = 60.0
+
+MAX_BAN_COMMANDS = 3
 
 MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 """What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
@@ -94,14 +98,17 @@ class Pooler:
     def is_established(self, key: bytes) -> bool:
         return self.queue.is_established(key)
 
-    def submit(self, key: bytes, wire: bytes | None, source: Source) -> Receipt:
+    def submit(self, key: bytes, submission: Submission, source: Source) -> Receipt:
         """Take the encoded record of the guest `key`, whose delta `source` has. See `GuestInbox.submit`."""
-        if wire is None:
-            return self.queue.check_in(key)
-        record = decode_record(wire, run_id=self._context.ledger.run_id)
-        if record.body.signer != key:
-            raise InvalidData("only the signer of an update may submit it")
-        return self.queue.submit(record.body, source)
+        if submission.record is None:
+            receipt = self.queue.check_in(key)
+        else:
+            record = decode_record(submission.record, run_id=self._context.ledger.run_id)
+            if record.body.signer != key:
+                raise InvalidData("only the signer of an update may submit it")
+            receipt = self.queue.submit(record.body, source)
+        previous_s = self.queue.log.swap_start_time(key, submission.start_time_s)
+        return replace(receipt, follows_older_process=previous_s < submission.start_time_s)
 
     async def run(self) -> None:
         """Pool the guests' updates until canceled. Call `close_batch` afterward, to publish what has been collected."""
@@ -188,6 +195,7 @@ class Pooler:
                 for queued in batch:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
             self.queue.end_closing()
+            self.queue.log.end_round()
             return has_published
 
     async def _close(self, screening: _Screening, batch: Sequence[QueuedUpdate]) -> bool:
@@ -211,11 +219,16 @@ class Pooler:
                     await context.offload(screening.aggregator.clear_remainder)
 
         self._has_batch_failed = False
+        harmful_keys = []
         for queued, rejection in zip(batch, rejections, strict=True):
             reason = rejection
             if rejection is None and not has_published:
                 reason = find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD
             self.queue.judge(queued.update, reason)
+            if reason is Rejection.HARMFUL:
+                harmful_keys.append(queued.update.signer.hex())
+        if harmful_keys:
+            context.events.emit(_describe_harm(harmful_keys))
         num_used = rejections.count(None) if has_published else 0
         text = f"closed a batch of {len(batch)} updates from guests, and used {num_used}"
         context.events.emit(Notice.debug(Code.BATCH_CLOSED, text, num_updates=len(batch), num_used=num_used))
@@ -311,6 +324,15 @@ class _Screening:
             now_s=now_s,
             max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
         )
+
+
+def _describe_harm(keys: Sequence[str]) -> Notice:
+    # Only a whole key can be banned if no pool has listed it.
+    commands = ", ".join(f"`spikemesh admin ban FOLDER {key}`" for key in keys[:MAX_BAN_COMMANDS])
+    names = ", ".join(key[:ID_DIGITS] for key in keys)
+    text = f"left the updates of these guests out of a pool, because they raised its loss: {names}"
+    hint = f"They have lost their standing. If this repeats, the admin can ban them, as in {commands}."
+    return Notice.warning(Code.HARMFUL_GUESTS, text, hint=hint, key=keys[0], keys=keys)
 
 
 def _derive_secret(context: NodeContext, purpose: bytes) -> bytes:

@@ -3,26 +3,27 @@
 A guest asks a sealer several times per round. It offers the update in its outbox, or else only *checks in*. Either way,
 the `Receipt` says when the next update is due, how large it may be, and what has become of the earlier ones.
 
-The guest ranks the sealers by a hash of their key and its own, which spreads the guests evenly (rendezvous hashing). It
-asks them in that order, until one has a place for it.
+The guest asks the sealers in the order of its `SealerChoice`, until one has a place for it. Training pauses while there
+is an `Obstacle`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
 from typing import Literal
 
-from blake3 import blake3
-
+from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import give_up_after
-from spikemesh.swarm.codec import MAX_OUTCOMES, PART_BYTES, Outcome, Receipt, Rejection
+from spikemesh.swarm.codec import PART_BYTES, Receipt, Rejection, Submission
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.events import describe_damaged_file
+from spikemesh.swarm.roles.guest_queue import find_rejection
 from spikemesh.swarm.roles.schedule import get_round_s
+from spikemesh.swarm.roles.sealer_choice import SealerChoice
+from spikemesh.swarm.roles.sent_updates import SentUpdates
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.repair import name_blob
 from spikemesh.utils.files.scratch import Blob
@@ -33,51 +34,32 @@ MAX_POLL_S = 15.0
 
 FLUSH_POLL_S = 0.1
 
-SLOW_DELIVERY_ROUNDS = 2
+PATIENCE_ROUNDS = 2
+"""How long a guest trains on without a place, and how long it waits for the transfer of an update or of its pool."""
 
-Obstacle = Literal["unreachable", "full", "undelivered"]
-"""Why a guest cannot end its round: no sealer answers, none has a place, or its last update does not get through."""
+MIN_TRANSFER_PATIENCE_S = 30.0
+"""On a slow link, even a small transfer takes many of the shortest rounds."""
 
-
-@dataclass
-class SubmissionTotals:
-    """What has become of a guest's updates since its node started.
-
-    Attributes:
-        num_submitted: The number of updates that training has handed over.
-        num_unused: How many of them are known not to count.
-        num_unused_in_a_row: How many were not used since the last one that was.
-        last_reason: Why the last unused update was not used.
-    """
-
-    num_submitted: int = 0
-    num_unused: int = 0
-    num_unused_in_a_row: int = 0
-    last_reason: Rejection | None = None
-
-
-def rank_sealers(sealers: Iterable[bytes], guest: bytes) -> list[bytes]:
-    """Return the sealers in the order in which the guest with this key tries them."""
-    return sorted(sealers, key=lambda sealer: blake3(sealer + guest).digest())
+Obstacle = Literal["unreachable", "full", "undelivered", "unused"]
+"""Why a guest pauses: no sealer answers, has a place, downloads its last update, or uses its updates."""
 
 
 class Submitter:
     """A guest's side of the rounds. Any thread may read its properties and attributes.
 
     Args:
-        submit: Offers an update to the sealer with this key, or checks in if it is None. Returns the receipt, or None
-            if the sealer does not answer.
+        submit: Sends a submission to the sealer with this key. Returns its receipt, or None if it does not answer.
         is_guest: Returns whether the node is a guest now.
 
     Attributes:
         max_bytes: The size that the next update may have.
-        obstacle: What keeps this guest from handing over updates, if anything does.
+        sent: What has become of this guest's updates.
     """
 
     def __init__(
         self,
         context: NodeContext,
-        submit: Callable[[bytes, Record | None], Awaitable[Receipt | None]],
+        submit: Callable[[bytes, Submission], Awaitable[Receipt | None]],
         is_guest: Callable[[], bool],
     ) -> None:
         self._context = context
@@ -88,42 +70,56 @@ class Submitter:
         self._has_news = asyncio.Event()
         self._due_s = math.inf  # When the next update is due. It is infinite while the guest has no place.
         self._holder: bytes | None = None  # The sealer that has taken the newest update, and has not judged it yet.
-        self._added_s = self._now_s()
-        self._unhindered_s = self._now_s()  # The last moment without an obstacle.
-        self._awaited = list[int]()  # The sequence numbers of the updates whose outcome is unknown.
+        self._choice = SealerChoice(context.identity.id)
+        self._served_s = self._now_s()  # When the guest last had a place and nothing to deliver, or needed no place.
+        self._obstacle: Obstacle | None = None
+        self._resume_s = -math.inf  # When the pause for unused updates ends.
+        self._start_time_s = context.clock.time_s()
+        self._answered = set[bytes]()  # The sealers that have answered this process.
         self.max_bytes = PART_BYTES
-        self.obstacle: Obstacle | None = None
-        self.totals = SubmissionTotals()
+        self.sent = SentUpdates(self._handle_outcome)
+
+    @property
+    def obstacle(self) -> Obstacle | None:
+        """Why training must pause, or None if it need not."""
+        return "unused" if self._now_s() < self._resume_s else self._obstacle
 
     @property
     def remaining_s(self) -> float:
         """The time until the next update is due. It is infinite without a place, and until the last is delivered."""
-        if self._context.ledger.outbox.unsent is not None:
+        if self._context.ledger.outbox.unsent is not None or self.obstacle is not None:
             return math.inf
         return self._due_s - self._now_s()
 
     @property
-    def hindered_s(self) -> float:
-        """For how long there has been an `obstacle`."""
-        return 0.0 if self.obstacle is None else self._now_s() - self._unhindered_s
+    def _round_s(self) -> float:
+        return get_round_s(self._context.ledger.records)
+
+    @property
+    def _transfer_patience_s(self) -> float:
+        return max(PATIENCE_ROUNDS * self._round_s, MIN_TRANSFER_PATIENCE_S)
 
     def set_training(self, is_training: bool) -> None:
         """Say whether the node trains. One that does not must leave its place to others."""
         if is_training != self._is_training:
             self._is_training = is_training
+            self._served_s = self._now_s()
             self._has_news.set()
 
     async def add(self, record: Record, delta: Blob) -> None:
         """Store an update durably, and return without waiting for a sealer. The outbox must be empty."""
         await self._context.admission.change(self._context.ledger.add_to_outbox, record, delta)
         self._holder = None
-        self._added_s = self._now_s()
-        self._awaited = [*self._awaited, record.body.seq][-MAX_OUTCOMES:]
-        self.totals.num_submitted += 1
+        self._served_s = self._now_s()
+        self.sent.num_submitted += 1
         self._has_news.set()
 
     async def run(self) -> None:
-        """Check in and deliver updates until canceled, beginning with that of the last session."""
+        """Check in and deliver updates until canceled, beginning with that of the last session.
+
+        Raises:
+            DuplicateKey: If a node that has started earlier trains with the same key.
+        """
         ledger = self._context.ledger
         if not ledger.genesis.is_public:
             return
@@ -131,19 +127,24 @@ class Submitter:
         while True:
             self._has_news.clear()
             has_update = ledger.outbox.unsent is not None or self._holder is not None
-            if has_update or (self._is_training and self._is_guest()):
+            if has_update or (self._is_training and self._is_guest() and self.obstacle != "unused"):
                 await self._poll()
             else:
                 self._due_s = math.inf
-                self._set_obstacle(None)
-            if has_update or self._is_training:
-                async with give_up_after(min(get_round_s(ledger.records) / POLLS_PER_ROUND, MAX_POLL_S)):
+                self._served_s = self._now_s()
+                self._obstacle = None
+            if self._is_guest():
+                self._read_credit()
+            self.sent.expire(self._now_s())
+            if has_update or self._is_training or self.sent.is_waiting:
+                async with give_up_after(min(self._round_s / POLLS_PER_ROUND, MAX_POLL_S)):
                     await self._has_news.wait()
             else:
                 await self._has_news.wait()
 
     async def flush(self, timeout_s: float) -> None:
         """After `run` was canceled, deliver the unsent update. Give up at once if no sealer takes it."""
+        self._is_training = False
         async with give_up_after(timeout_s):
             while self._context.ledger.outbox.unsent is not None:
                 await self._poll()
@@ -158,13 +159,15 @@ class Submitter:
         record = ledger.outbox.unsent
         if record is not None and not self._is_deliverable(record):
             self._due_s = math.inf
+            self.sent.count_unused(find_rejection(record.body, ledger.records) or Rejection.LOST)
             await context.admission.change(ledger.empty_outbox)
             record = None
 
         receipt = await self._find_place(record)
         if receipt is None or receipt.state == "full":
             self._due_s = math.inf
-            self._set_obstacle("unreachable" if receipt is None else "full")
+            if self._now_s() - self._served_s >= PATIENCE_ROUNDS * self._round_s:
+                self._obstacle = "unreachable" if receipt is None else "full"
             return
 
         # A round that is overdue, for example because of a long step, must not be put off again and again.
@@ -174,8 +177,12 @@ class Submitter:
         if record is not None and receipt.state in ("queued", "judged"):
             await context.admission.change(ledger.empty_outbox)
             record = None
-        is_slow = self._now_s() - self._added_s > SLOW_DELIVERY_ROUNDS * get_round_s(ledger.records)
-        self._set_obstacle("undelivered" if record is not None and is_slow else None)
+        if record is None:
+            self._served_s = self._now_s()
+        self._obstacle = "undelivered" if self._is_delivery_late() else None
+
+    def _is_delivery_late(self) -> bool:
+        return self._now_s() - self._served_s > self._transfer_patience_s
 
     def _is_deliverable(self, record: Record) -> bool:
         """Return whether an update could still count. Its node may have a new key, or may have become a member."""
@@ -190,44 +197,60 @@ class Submitter:
 
     async def _find_place(self, record: Record | None) -> Receipt | None:
         """Ask one sealer after the other, until one is not full. Return the last receipt, or None if none answers."""
-        context = self._context
-        sealers = rank_sealers(context.ledger.roster.sealers, context.identity.id)
+        submission = Submission(record=None if record is None else record.wire, start_time_s=self._start_time_s)
+        sealers = self._choice.rank(self._context.ledger.roster.sealers)
         # Only the holder knows the outcome, and a second sealer must not get an update that the first is downloading.
         sealers.sort(key=lambda sealer: sealer != self._holder)
 
         last_receipt = None
         self._holder = None
         for sealer in sealers:
-            receipt = await self._submit(sealer, record)
+            receipt = await self._submit(sealer, submission)
             if receipt is None:
                 continue
             last_receipt = receipt
-            for outcome in receipt.outcomes:
-                self._count_outcome(outcome)
-            if receipt.state in ("downloading", "queued"):
-                self._holder = sealer
+            self._check_for_copy(sealer, receipt)
+            self._read_receipt(sealer, receipt, record)
             if receipt.state != "full":
                 break
         return last_receipt
 
-    def _set_obstacle(self, obstacle: Obstacle | None) -> None:
-        if self.obstacle is None:
-            self._unhindered_s = self._now_s()
-        self.obstacle = obstacle
+    def _check_for_copy(self, sealer: bytes, receipt: Receipt) -> None:
+        """Raise `DuplicateKey` if an older process has asked `sealer` with this key since this one last did."""
+        if self._is_training and sealer in self._answered and receipt.follows_older_process:
+            raise DuplicateKey(f"another node also trains with the key {self._context.identity.id.hex()[:10]}")
+        self._answered.add(sealer)
 
-    def _count_outcome(self, outcome: Outcome) -> None:
-        """Count what has become of an update. Receipts repeat their outcomes, and each counts only once."""
-        if outcome.seq not in self._awaited:
+    def _read_receipt(self, sealer: bytes, receipt: Receipt, record: Record | None) -> None:
+        if receipt.state in ("downloading", "queued"):
+            self._holder = sealer
+        if receipt.state == "later" and self._is_delivery_late():
+            self._choice.leave(sealer)
+        if record is not None and receipt.state in ("queued", "judged"):
+            # The update's batch closes before the next update is due.
+            deadline_s = self._now_s() + receipt.due_s + self._transfer_patience_s
+            self.sent.add(record.body.seq, sealer, deadline_s)
+        for outcome in receipt.outcomes:
+            if outcome.rejection is not None:
+                self.sent.reject(outcome.seq, outcome.rejection)
+
+    def _read_credit(self) -> None:
+        ledger = self._context.ledger
+        records = ledger.records
+        key = self._context.identity.id
+        max_seq = records.find_max_seq(key)
+        unsent = ledger.outbox.unsent
+        if unsent is None or unsent.body.seq > max_seq:  # Otherwise a pool has overtaken the receipt for its update.
+            self.sent.credit(records.count_credit(key).num_updates, max_seq)
+
+    def _handle_outcome(self, seq: int, sealer: bytes, rejection: Rejection | None) -> None:
+        context = self._context
+        num_rounds = self._choice.add_outcome(sealer, rejection, num_sealers=len(context.ledger.roster.sealers))
+        if rejection is None:
+            self._resume_s = -math.inf
             return
-        self._awaited.remove(outcome.seq)
-        totals = self.totals
-        reason = outcome.rejection
-        if reason is None:
-            totals.num_unused_in_a_row = 0
-            return
-        totals.num_unused += 1
-        totals.num_unused_in_a_row += 1
-        totals.last_reason = reason
+        if num_rounds:
+            self._resume_s = self._now_s() + num_rounds * self._round_s
         # A single case is harmless. `run.monitor.health` warns if this goes on.
-        text = f"update {outcome.seq} of this guest was not used ({reason})"
-        self._context.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, seq=outcome.seq, reason=str(reason)))
+        text = f"update {seq} of this guest was not used ({rejection})"
+        context.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, seq=seq, reason=str(rejection)))

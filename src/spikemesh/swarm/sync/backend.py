@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from spikemesh.swarm.clock import Clock, Offload
-from spikemesh.swarm.codec import Receipt
+from spikemesh.swarm.codec import Receipt, Submission
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
@@ -68,7 +68,7 @@ class GuestInbox(Protocol):
     def is_established(self, key: bytes) -> bool:
         """Return whether a guest's updates have earned it priority over new keys."""
 
-    def submit(self, key: bytes, wire: bytes | None, source: Source) -> Receipt:
+    def submit(self, key: bytes, submission: Submission, source: Source) -> Receipt:
         """Take an encoded record from the guest `key`, and start to download its delta from `source`.
 
         Without a record, the guest only checks in.

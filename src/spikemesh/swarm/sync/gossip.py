@@ -53,6 +53,9 @@ The transport (QUIC) resends an unanswered connection request only after 1, 3 an
 an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
 """
 
+SEALER_GONE_FAILURES = 4
+"""A guest turns to the next sealer after this many failed requests in a row. Fewer may only be lost messages."""
+
 SEALER_REDIAL_S = 5.0
 
 MAX_PUSHED_RECORDS = 64
@@ -137,19 +140,24 @@ class GossipBackend:
         informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
         return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
-    async def submit(self, sealer: bytes, record: Record | None) -> Receipt | None:
+    async def submit(self, sealer: bytes, submission: Submission) -> Receipt | None:
         """Offer this guest's update to a sealer, or check in. Return None if it refuses, or is known to be gone."""
-        peer = self._peers.get(sealer)
-        if peer is None or not peer.is_reachable:
-            return None
-        submission = Submission(record=None if record is None else record.wire)
-        try:
-            return await call_peer(self._transport, peer.address, submission, Receipt)
-        except PeerRefused:
-            return None
-        except (PeerUnreachable, InvalidData):
-            self._peers.record_failure(sealer)
-            return None
+        timeout_s = REQUEST_TIMEOUT_S
+        for _ in range(SEALER_GONE_FAILURES):
+            peer = self._peers.get(sealer)
+            if peer is None or not peer.is_confirmed or peer.failures >= SEALER_GONE_FAILURES:
+                return None
+            try:
+                receipt = await call_peer(self._transport, peer.address, submission, Receipt, timeout_s)
+            except PeerRefused:
+                return None
+            except (PeerUnreachable, InvalidData):
+                self._peers.record_failure(sealer)
+                timeout_s = REDIAL_TIMEOUT_S
+            else:
+                self._peers.record_success(sealer)
+                return receipt
+        return None
 
     async def _greet_sealers_forever(self) -> None:
         """On a guest that trains, keep trying the sealers that are not reachable, so that `submit` need not."""

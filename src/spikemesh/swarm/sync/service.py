@@ -132,7 +132,7 @@ class Service:
                     return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
                 # A flood may have pushed the guest out of the peer table, but its connection is still open.
                 peer = self._peers.get(peer_id)
-                return pooler.submit(peer_id, message.record, PeerAddress(id=peer_id) if peer is None else peer.address)
+                return pooler.submit(peer_id, message, PeerAddress(id=peer_id) if peer is None else peer.address)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
 

@@ -98,6 +98,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     eta_s: float | None = None
     tokens_per_s: float | None = None
     bytes_per_s: float | None = None
+    used_share: float | None = None
+    """On a sealer, the share of its guests' recent updates that it has used."""
     metrics: dict[str, float] = {}
     """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
@@ -216,6 +218,7 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
         bytes_per_s=training.bytes_per_s if training else None,
+        used_share=stats.pooling.used_share if stats.pooling else None,
         metrics=training.metrics if training else {},
         numbers=numbers,
     )

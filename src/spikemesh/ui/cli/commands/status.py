@@ -196,7 +196,7 @@ def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
     yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"
     if guest.num_submitted:
         yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used since the node's last start"
-    if guest.last_reason in REASONS:
+    if guest.num_unused and guest.last_reason in REASONS:
         yield "", f"the last unused update did not count because {REASONS[guest.last_reason].cause}"
 
 
@@ -204,8 +204,8 @@ def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]
     guests = f"{pooling.num_guests} known, {pooling.num_established} established"
     queued = format_count(pooling.num_queued, "update")
     yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
-    if pooling.num_withheld:
-        yield "withheld", f"{format_count(pooling.num_withheld, 'update')}, in pools that would have raised the loss"
+    if pooling.num_recent:
+        yield "work used", pooling.describe_use()
     screened = [guest for guest in pooling.screened if guest.is_current]
     for index, guest in enumerate(screened[:MAX_SCREENED]):
         label = "screened out" if index == 0 else ""

@@ -110,6 +110,7 @@ function showNode() {
       tokensDetail.filter(Boolean).join(", "),
     ],
     ["Merged updates", whole.format(numTrainedUpdates), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
+    node.used_share != null && ["Guests' work used", formatPercent(node.used_share), "recently, by this sealer"],
     node.round != null && ["Your rounds", whole.format(node.round)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
     node.bytes_per_s && ["Text read", `${formatBytes(node.bytes_per_s)}/s`],
