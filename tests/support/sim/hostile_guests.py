@@ -31,8 +31,8 @@ from tests.support.sim.public_swarm import GENESIS, RUN_ID, PublicSwarm
 Misconduct = Literal["stalls", "drips", "lies", "says busy"]
 MISCONDUCTS: tuple[Misconduct, ...] = ("stalls", "drips", "lies", "says busy")
 
-DRIP_S = 20.0
-"""A peer that drips delivers each part just before the request would time out."""
+DRIP_S = multipart.SLOW_PART_S - 2.0
+"""A peer that drips delivers each part just before a guest would turn to another peer."""
 
 
 def misbehave(misconduct: Misconduct) -> Callable[[Node], None]:

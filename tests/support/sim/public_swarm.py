@@ -59,7 +59,7 @@ LAG_POLL_S = 5.0
 
 SCALED_CONSTANTS = (
     *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
-    *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S"),
+    *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
     *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
 )
 SCALED_PACKAGES = ("spikemesh.swarm.sync", "spikemesh.swarm.roles", "spikemesh.swarm.pooling", "spikemesh.swarm.node")
@@ -85,8 +85,6 @@ def scale_limits() -> Iterator[None]:
         modules = [module for name, module in sys.modules.items() if name.startswith(SCALED_PACKAGES)]
         for module in modules:
             values = {name: getattr(module, name) / SCALE for name in SCALED_CONSTANTS if hasattr(module, name)}
-            if module is multipart:
-                values["MIN_BYTES_PER_S"] *= requests_per_peer
             if hasattr(module, "PART_BYTES"):
                 values["PART_BYTES"] = requests_per_peer * PART_BYTES // SCALE
             if hasattr(module, "REQUESTS_PER_PEER"):

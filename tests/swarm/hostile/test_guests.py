@@ -147,7 +147,7 @@ def test_withheld_deltas_do_not_lock_a_new_guest_out() -> None:
         records = [attacker.sign(key) for key in range(MAX_NEW_KEYS)]
         attacker.withheld |= {record.body.delta_hash for record in records}
         guest = await start_guest(run)
-        for second in range(60):
+        for second in range(8):  # The first withheld delta times out after 10 s.
             await asyncio.gather(*map(attacker.submit, records))
             if second == 2:
                 await guest.submit()

@@ -15,13 +15,11 @@ from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal, Selection
 from spikemesh.swarm.ledger.outbox import Outbox
 from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
-from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
 from tests.support.sim import run_in_virtual_time
-from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
 from tests.support.sim.fixtures import GENESIS, make_update, peer_id
 from tests.support.sim.guests import PUBLIC_GENESIS
 from tests.support.sim.hostile_guests import MISCONDUCTS, hold_permit, misbehave
@@ -122,40 +120,29 @@ def test_own_update_is_always_sent_and_uses_up_the_allowance(monkeypatch: pytest
     run_in_virtual_time(scenario())
 
 
-def test_parts_of_a_blob_can_share_the_slowest_supported_link() -> None:
-    blob = random.Random(0).randbytes(8 * PART_BYTES)
-    digest = blake3(blob).digest()
-
-    async def scenario() -> None:
-        async with Cluster(None) as cluster:
-            node = await cluster.start(0)
-            cluster.running[0].cancel()  # It would delete the blob, to which nothing refers.
-            node.ledger.store.blobs.put_verified(digest, blob)
-            network = LimitedNetwork(bytes_per_s=0.5e6 / 8, rng=random.Random(0))
-            sender = LimitedTransport(network, peer_id(0))
-            receiver = LimitedTransport(network, peer_id(1))
-            await sender.start(node.handler)
-            await receiver.start(node.handler)
-            assert bytes(await fetch_blob(receiver, [sender.address], digest, len(blob))) == blob
-
-    run_in_virtual_time(scenario())
-
-
 @pytest.mark.long
-def test_guests_with_slow_uplinks_send_less_and_count_in_every_round() -> None:
-    """The sizes and times are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s."""
+def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sizes and times are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
+
+    The sealers have too few permits to download from one slow guest after another.
+    """
+    monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_ESTABLISHED_DOWNLOADS", 1)
+    monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_NEW_DOWNLOADS", 1)
 
     async def scenario() -> None:
         async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
-            await swarm.add_guests(6)
-            slowest, slow, fast, *_ = swarm.guests
-            swarm.network.transports[slowest.node.id].upload_bytes_per_s = 0.5e6 / 8
+            await swarm.add_guests(16)
+            fast, slow, *slowest = swarm.guests
             swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
+            for guest in slowest:
+                swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
             await asyncio.sleep(3 * ROUND_S)
-            before = [guest.num_used for guest in swarm.guests]
+            before = swarm.sealers[0].ledger.records.counts
             await asyncio.sleep(3 * ROUND_S)
-            assert [guest.num_used - 3 for guest in swarm.guests] == before
-            sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest, slow, fast)]
+            after = swarm.sealers[0].ledger.records.counts
+            assert {after[guest.node.id] - before[guest.node.id] for guest in swarm.guests} == {3}
+            assert swarm.worst_lag_s < ROUND_S
+            sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
             assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
 
     with scale_limits():

@@ -1,20 +1,26 @@
-"""Deltas arrive over a link of 0.5 Mbit/s, even though they miss their deadlines."""
+"""Downloads continue over slow links, and a slow peer holds up nobody who has a faster one."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 from typing import Any
 
 import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.swarm.codec import BlobPart, GetBlob, decode_message, encode_message
+from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, decode_message, encode_message
 from spikemesh.swarm.sync.downloader import Downlink, fetch_blob
+from spikemesh.swarm.sync.relaying import MAX_LANES, SourceSearch
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import run_in_virtual_time
+from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
+from tests.swarm.sync.test_transfer import BLOB, DIGEST, Server
 
 BYTES_PER_S = 62_500
+FLOOR_BYTES_PER_S = 16 * 1024
+"""The rate that docs/design/limits.md promises."""
 DELTA_BYTES = 300_000
 PEERS = [PeerAddress(id=bytes([number]) * 32) for number in range(8)]
 BLOBS = {blake3(blob).digest(): blob for blob in (bytes([number]) * DELTA_BYTES for number in range(8))}
@@ -63,3 +69,47 @@ def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
         running.cancel()
 
     run_in_virtual_time(scenario())
+
+
+async def download(rates_bytes_per_s: list[float], *, num_at_once: int = 1, is_guest: bool = False) -> float:
+    """Download a blob of nine parts from peers with these upload rates, and return how long that takes."""
+    network = LimitedNetwork(bytes_per_s=1e7, rng=random.Random(0))
+    receiver = LimitedTransport(network, b"receiver".ljust(32))
+    await receiver.start(Server(None))
+    peers = PEERS[: len(rates_bytes_per_s)]
+    for peer, bytes_per_s in zip(peers, rates_bytes_per_s, strict=True):
+        sender = LimitedTransport(network, peer.id)
+        sender.upload_bytes_per_s = bytes_per_s
+        await sender.start(Server())
+    downlink = Downlink()
+
+    async def list_others() -> list[PeerAddress]:
+        return peers[MAX_LANES:]
+
+    async def fetch() -> None:
+        search = SourceSearch(len(BLOB), list_others, lambda _: True, random.Random(0)) if is_guest else None
+        assert await fetch_blob(receiver, peers[:MAX_LANES], DIGEST, len(BLOB), None, downlink, search=search) == BLOB
+
+    await asyncio.gather(*(fetch() for _ in range(num_at_once)))
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+@pytest.mark.parametrize(("bytes_per_s", "num_at_once"), [(BYTES_PER_S, 1), (1.05 * FLOOR_BYTES_PER_S, 3)])
+def test_transfers_continue_while_their_total_rate_exceeds_the_floor(
+    bytes_per_s: float, num_at_once: int, is_guest: bool
+) -> None:
+    duration_s = run_in_virtual_time(download([bytes_per_s], num_at_once=num_at_once, is_guest=is_guest))
+    assert duration_s < 1.2 * num_at_once * len(BLOB) / bytes_per_s
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_transfer_below_the_floor_fails(is_guest: bool) -> None:
+    with pytest.raises(PeerUnreachable):
+        run_in_virtual_time(download([0.8 * FLOOR_BYTES_PER_S], is_guest=is_guest))
+
+
+def test_slow_relays_do_not_keep_a_guest_from_a_fast_one() -> None:
+    slow_bytes_per_s = 2.0 * FLOOR_BYTES_PER_S
+    duration_s = run_in_virtual_time(download([slow_bytes_per_s] * MAX_LANES + [1e7], is_guest=True))
+    assert duration_s < 2 * PART_BYTES / slow_bytes_per_s

@@ -171,3 +171,23 @@ def test_established_guest_keeps_its_connection_while_strangers_connect(p2p_worl
         assert set(node.statistics().routes) == {peer.address.id for peer in (guest, *strangers[-2:])}
 
     run(p2p_world, scenario)
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+def test_large_reply_may_take_longer_than_a_request(p2p_world, run, is_member):
+    async def scenario(world):
+        limits = Limits(**PATIENT)
+
+        async def handler(_peer, _request):
+            object.__setattr__(limits, "receive_timeout_s", 0.01)  # The request has had enough time to arrive.
+            return LARGE
+
+        node = await world.start_node(handler, limits=limits, is_member=lambda peer: is_member)
+        async with connect_outsider(node) as outsider:
+            stream = await open_request(outsider, 1, b"x")
+            await stream.send().finish()
+            await stream.recv().read_exact(HEADER.size)
+            await asyncio.sleep(0.2)
+            assert await stream.recv().read_exact(len(LARGE)) == LARGE
+
+    run(p2p_world, scenario)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from spikemesh.errors import InvalidData, StoreError, TransportError
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import (
     MAX_OUTCOMES,
     Outcome,
@@ -29,19 +31,23 @@ from spikemesh.swarm.roles.guest_places import NewKeyPlaces
 from spikemesh.swarm.roles.schedule import TRANSFER_SHARE, Schedule
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
-from spikemesh.swarm.sync.multipart import GRACE_S
-from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.sync.multipart import SLOW_PART_S
+from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport.base import FLOOR_BYTES_PER_S
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 MAX_ESTABLISHED_DOWNLOADS = 12
 MAX_NEW_DOWNLOADS = 4
-"""The concurrent downloads from established and from new keys, not counting those that have missed their deadline."""
+"""The concurrent downloads from established and from new keys, not counting the slow ones."""
+
+SLOW_PART_SHARE = 1 / 16
+"""A download is slow once a request has been open for this share of a round, or for `SLOW_PART_S` if that is less."""
+
+MAX_LATE_NEW_KEYS = 32
+"""The most new keys whose downloads continue into the next batch. Slow keys could otherwise keep all its places."""
 
 MAX_ESTABLISHED_ATTEMPTS = 3
 """The most downloads from an established key per batch, of which one can succeed. A new key has one attempt."""
-
-TIMEOUT_MARGIN = 2
-"""A download fails after this many times what the slowest supported link needs, because other traffic shares it."""
 
 
 class QueuedUpdate(NamedTuple):
@@ -80,6 +86,7 @@ class GuestQueue:
         self._new_key_places = NewKeyPlaces(secret, self._get_reputation)
         self._num_attempts = Counter[bytes]()
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
+        self._tasks: dict[bytes, asyncio.Task[None]] = {}  # The downloads by key, oldest first.
         self._spool: _Spool | None = None
         self._closing = set[bytes]()  # The keys of the batch that is closing.
         self.downloading: dict[bytes, Update] = {}
@@ -186,28 +193,40 @@ class GuestQueue:
                 self._schedule.record_failure(update.signer)
             except StoreError as error:  # Guests must not be able to end a node by filling its disk.
                 on_disk_error(error)
-            finally:
-                del self.downloading[update.signer]
 
         async def receive_in_turn(update: Update, source: Source) -> None:
             is_established = self.is_established(update.signer)
             start_s = now_s()
-            async with permits[is_established]:
+            # A slow download gives up its permit, and continues until the end of the task group.
+            async with asyncio.TaskGroup() as own_group, permits[is_established]:
                 self._schedule.record_wait(now_s() - start_s, is_established=is_established)
-                download = group.create_task(receive(update, source))
-                # A late download continues without a permit, so a withheld delta blocks nobody for long.
-                slowest_s = GRACE_S + update.delta_bytes / MIN_BYTES_PER_S
-                await asyncio.wait([download], timeout=min(slowest_s, TRANSFER_SHARE * self._schedule.round_s))
+                download = own_group.create_task(receive(update, source))
+                await self._wait_while_fast(update.signer, download)
+
+        def forget(key: bytes, _task: asyncio.Task[None]) -> None:
+            del self.downloading[key]
+            del self._tasks[key]
 
         async with asyncio.TaskGroup() as group:
             while True:
                 update, source = await self._requests.get()
-                group.create_task(receive_in_turn(update, source))
+                task = group.create_task(receive_in_turn(update, source))
+                task.add_done_callback(partial(forget, update.signer))
+                self._tasks[update.signer] = task
+
+    async def _wait_while_fast(self, key: bytes, download: asyncio.Task[None]) -> None:
+        """Wait until the download from `key` has ended, is slow, or has lasted as long as an update should take."""
+        round_s = self._schedule.round_s
+        slow_s = min(SLOW_PART_S, SLOW_PART_SHARE * round_s)
+        transfers = self._context.downloader.downlink.transfers
+        async with give_up_after(TRANSFER_SHARE * round_s):
+            while not download.done() and transfers.measure_wait_s(key) < slow_s:
+                await asyncio.wait([download], timeout=slow_s / 4)
 
     async def _download(self, update: Update, source: Source) -> None:
         context = self._context
         start_s = context.clock.monotonic_s()
-        async with asyncio.timeout(REQUEST_TIMEOUT_S + TIMEOUT_MARGIN * update.delta_bytes / MIN_BYTES_PER_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + update.delta_bytes / FLOOR_BYTES_PER_S):
             blob = await context.downloader.download(update.delta_hash, update.delta_bytes, [source], ask_others=False)
         self._schedule.record_transfer(update.signer, update.delta_bytes, context.clock.monotonic_s() - start_s)
 
@@ -239,7 +258,11 @@ class GuestQueue:
     def end_closing(self) -> None:
         """Give out the places of the open batch. The keys whose updates are in it already keep theirs."""
         self._closing = set()
-        self._placed = {*self.downloading, *self.waiting}
+        late_keys = [key for key in self._tasks if not self.is_established(key) and key not in self.waiting]
+        canceled_keys = late_keys[MAX_LATE_NEW_KEYS:]
+        for key in canceled_keys:
+            self._tasks[key].cancel()
+        self._placed = {*self.downloading, *self.waiting}.difference(canceled_keys)
         self._num_attempts = Counter(self._placed)
         new_keys = {key for key in self._placed if not self.is_established(key)}
         self._new_key_places.renew(new_keys, self.is_established)

@@ -30,7 +30,7 @@ from spikemesh.swarm.codec import PART_BYTES
 from spikemesh.swarm.sync.multipart import GRACE_S, MemoryPartCache, MultipartDownload, PartCache, fetch_part
 from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.sync.relaying import NUM_CANDIDATES, RelayedDownload, SourceSearch, compute_patience_s
-from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, Transfers
 from spikemesh.swarm.transport import MemberCheck, PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob
 
@@ -76,6 +76,7 @@ class Downlink:
     def __init__(self) -> None:
         self.slow_peers = set[bytes]()
         """Ids of the peers that missed the deadline of this node's latest blob request to them."""
+        self.transfers = Transfers()
         self._in_flight_bytes = 0
         self._bytes_per_s = float(MIN_BYTES_PER_S)
 
@@ -162,9 +163,9 @@ class Downloader:
         """Return how long this node may have to wait for a free source of a blob, although nobody withholds it."""
         return compute_patience_s(num_bytes) if self._is_guest() else 0.0
 
-    async def _list_relays(self) -> list[PeerAddress]:
+    async def _list_relays(self, count: int) -> list[PeerAddress]:
         slow_peers = self.downlink.slow_peers
-        return [peer for peer in self._peers.sample_non_members(NUM_CANDIDATES) if peer.id not in slow_peers]
+        return [peer for peer in self._peers.sample_non_members(count) if peer.id not in slow_peers]
 
     async def download(
         self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
@@ -188,7 +189,8 @@ class Downloader:
             self.downlink.slow_peers.clear()
         search = None
         if self._is_guest():
-            search = SourceSearch(num_bytes, self._list_relays, self._peers.is_member, self._rng)
+            list_relays = partial(self._list_relays, NUM_CANDIDATES if ask_others else 0)
+            search = SourceSearch(num_bytes, list_relays, self._peers.is_member, self._rng)
         from_peers = partial(
             fetch_blob,
             self._transport,
@@ -283,7 +285,9 @@ async def fetch_blob(
     if num_bytes > PART_BYTES:
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
         make_download = MultipartDownload if search is None else partial(RelayedDownload, search)
-        download = make_download(transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers)
+        download = make_download(
+            transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers, downlink.transfers
+        )
         data = await download.fetch(sources, is_trusted)
     else:
         # A guest asks the members last, so that the sealers do not serve everybody.
@@ -316,12 +320,12 @@ async def _fetch_small(
 
     async def fetch(peer: PeerAddress) -> bytes | None:
         try:
-            timeout_s = REQUEST_TIMEOUT_S + MAX_SHARING * num_bytes / MIN_BYTES_PER_S
+            # This node's own link may be the slow one, and be shared by the downloads from other peers.
+            extra_s = MAX_SHARING * num_bytes / MIN_BYTES_PER_S
             is_urgent = search is not None and search.is_urgent
             with downlink.track(num_bytes):
-                data = await fetch_part(
-                    transport, peer, digest, 0, num_bytes, num_bytes, timeout_s, is_urgent=is_urgent
-                )
+                async with downlink.transfers.limit(peer, num_bytes, extra_s):
+                    data = await fetch_part(transport, peer, digest, 0, num_bytes, num_bytes, is_urgent=is_urgent)
             if blake3(data).digest() == digest:
                 return data
             raise InvalidData(f"the blob from peer {peer} has the wrong hash")

@@ -28,7 +28,7 @@ from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, PeerUnreacha
 from spikemesh.swarm.clock import Offload
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, GetPartHashes, PartHashes
 from spikemesh.swarm.ledger.store_protocol import BlobStorage
-from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer
+from spikemesh.swarm.sync.rpc import MAX_TRANSFER_S, Transfers, call_peer
 from spikemesh.swarm.transport import MemberCheck, PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob, Scratch
 
@@ -37,8 +37,8 @@ Result = TypeVar("Result")
 REQUESTS_PER_PEER = 4
 """Number of concurrent part requests per peer. This is enough to saturate a link."""
 
-SHARED_PART_TIMEOUT_S = REQUEST_TIMEOUT_S + (REQUESTS_PER_PEER + 1) * PART_BYTES / MIN_BYTES_PER_S
-"""The timeout of one of these requests. It shares the peer's link with the others, and with some further traffic."""
+SLOW_PART_S = 15.0
+"""A peer that takes longer for a part may finish it, but must not keep this node from turning to other peers."""
 
 GRACE_S = 1.0
 """How much longer than expected a request may take before it is late. `wait_for_batch` waits this long too."""
@@ -129,14 +129,12 @@ async def fetch_part(
     offset: int,
     length: int,
     num_bytes: int,
-    timeout_s: float | None = None,
     *,
     is_urgent: bool = False,
 ) -> bytes:
-    """Download `length` bytes of a blob of `num_bytes`. The caller must verify them."""
+    """Download `length` bytes of a blob of `num_bytes`. The caller must verify them, and limit the time."""
     message = GetBlob(hash=digest, offset=offset, length=length, is_urgent=is_urgent)
-    timeout_s = timeout_s or REQUEST_TIMEOUT_S + length / MIN_BYTES_PER_S
-    part = await call_peer(transport, peer, message, BlobPart, timeout_s)
+    part = await call_peer(transport, peer, message, BlobPart, MAX_TRANSFER_S)
     if part.total_bytes != num_bytes or len(part.data) != length:
         raise InvalidData(
             f"peer {peer} sent {len(part.data)} bytes of a {part.total_bytes}-byte blob, "
@@ -162,6 +160,7 @@ class MultipartDownload:
         errors: list[SpikemeshError],
         folder: Path | None,
         slow_peers: set[bytes],
+        transfers: Transfers,
     ) -> None:
         self._transport = transport
         self._digest = digest
@@ -169,6 +168,7 @@ class MultipartDownload:
         self._cache = cache
         self._errors = errors
         self._slow_peers = slow_peers
+        self._transfers = transfers
         self._senders = set[bytes]()  # The peers that have delivered a part.
         self._buffer = Scratch(num_bytes, folder)
 
@@ -238,9 +238,10 @@ class MultipartDownload:
 
     async def _fetch_part_hashes(self, peer: PeerAddress) -> tuple[bytes, ...] | None:
         num_parts = (self._num_bytes + PART_BYTES - 1) // PART_BYTES
-        timeout_s = REQUEST_TIMEOUT_S + self._num_bytes / MIN_DISK_BYTES_PER_S
+        request = GetPartHashes(hash=self._digest)
         try:
-            reply = await call_peer(self._transport, peer, GetPartHashes(hash=self._digest), PartHashes, timeout_s)
+            async with self._transfers.limit(peer, 0, extra_s=self._num_bytes / MIN_DISK_BYTES_PER_S):
+                reply = await call_peer(self._transport, peer, request, PartHashes, MAX_TRANSFER_S)
             if reply.total_bytes != self._num_bytes or len(reply.hashes) != num_parts:
                 raise InvalidData(
                     f"peer {peer} sent a wrong part list: {len(reply.hashes)} parts, {reply.total_bytes} bytes"
@@ -308,7 +309,7 @@ class MultipartDownload:
             index = min(candidates, key=lambda n: (len(requested_from[n]), n))
             requested_from[index].add(peer.id)
             try:
-                data = await self._fetch_checked_part(peer, hashes, index, timeout_s=SHARED_PART_TIMEOUT_S)
+                data = await self._fetch_checked_part(peer, hashes, index)
             except (PeerUnreachable, InvalidData) as error:
                 if active.pop(peer.id, None) is not None:
                     self._note_failure(peer, error)
@@ -319,19 +320,14 @@ class MultipartDownload:
                 await self._store_part(peer, hashes, index, data)
 
     async def _fetch_checked_part(
-        self,
-        peer: PeerAddress,
-        hashes: tuple[bytes, ...],
-        index: int,
-        *,
-        timeout_s: float | None = None,
-        is_urgent: bool = False,
+        self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int, *, is_urgent: bool = False
     ) -> bytes:
         offset = index * PART_BYTES
         length = self._get_part_bytes(index)
-        data = await fetch_part(
-            self._transport, peer, self._digest, offset, length, self._num_bytes, timeout_s, is_urgent=is_urgent
-        )
+        async with self._transfers.limit(peer, length):
+            data = await fetch_part(
+                self._transport, peer, self._digest, offset, length, self._num_bytes, is_urgent=is_urgent
+            )
         if blake3(data).digest() != hashes[index]:
             raise InvalidData(f"part {index} from peer {peer} does not match the part list")
         return data

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
-from spikemesh.swarm.sync.multipart import REQUESTS_PER_PEER, MultipartDownload
+from spikemesh.swarm.sync.multipart import REQUESTS_PER_PEER, SLOW_PART_S, MultipartDownload
 from spikemesh.swarm.transport import MemberCheck, PeerAddress
 
 NUM_CANDIDATES = 8
@@ -125,9 +125,9 @@ class SourceSearch:
 class RelayedDownload(MultipartDownload):
     """A guest's download of a blob that has several parts.
 
-    A *lane* finds a peer, downloads from it until it fails or is busy, and then finds the next. There is only one lane
-    while the download is fast, because each takes one of the swarm's upload permits. Further lanes get past peers that
-    are slow, or that stall on purpose.
+    A *lane* finds a peer, downloads from it until it fails, is busy or is slow, and then finds the next. That may be
+    the same one again. There is only one lane while the download is fast, because each takes one of the swarm's upload
+    permits. Further lanes get past peers that are slow, or that stall on purpose.
     """
 
     def __init__(self, search: SourceSearch, *args: Any) -> None:
@@ -186,7 +186,7 @@ class RelayedDownload(MultipartDownload):
             pass
 
     async def _fetch_next_part(self, peer: PeerAddress, hashes: tuple[bytes, ...]) -> bool:
-        """Download one part from `peer`. Return False if that fails, or if there is no part to ask for."""
+        """Download one part from `peer`. Return False if that fails or is slow, or if there is none to ask for."""
         requests = self._num_requests
         if not requests:
             return False
@@ -195,6 +195,7 @@ class RelayedDownload(MultipartDownload):
         if requests[index] and not (self._is_slow and requests[index] < len(self._in_use)):
             return False
         requests[index] += 1
+        start_s = _now_s()
         try:
             data = await self._fetch_checked_part(peer, hashes, index, is_urgent=self._search.is_urgent)
         except (PeerUnreachable, InvalidData) as error:
@@ -208,4 +209,4 @@ class RelayedDownload(MultipartDownload):
         self._search.note_progress()
         if requests.pop(index, None) is not None:
             await self._store_part(peer, hashes, index, data)
-        return True
+        return _now_s() - start_s < SLOW_PART_S

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import NamedTuple, TypeVar
 
-from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, UnsupportedFormat, advise_upgrade
+from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, PeerUnreachable, UnsupportedFormat, advise_upgrade
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
@@ -18,6 +21,7 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
+from spikemesh.swarm.transport.base import FLOOR_BYTES_PER_S
 
 Reply = TypeVar("Reply")
 
@@ -29,11 +33,61 @@ MIN_BYTES_PER_S = 64 * 1024
 """Speed of the slowest supported link (0.5 Mbit/s).
 
 A request's timeout is `REQUEST_TIMEOUT_S` plus the time that its data takes at this speed. Large transfers thus get
-enough time, while a small request to an unresponsive peer still times out quickly.
+enough time, while a small request to an unresponsive peer still times out quickly. Requests for blobs run
+concurrently, so `Transfers` times them together.
 """
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
 """The largest piece of a blob that one reply may carry, plus room for the rest of the message."""
 MAX_INLINE_DECODE_BYTES = 64 * 1024
+
+MAX_TRANSFER_S = 1800.0
+"""No request for a blob lasts longer. A peer could otherwise withhold one forever, while it answers the others."""
+
+
+class _Transfer(NamedTuple):
+    start_s: float
+    num_bytes: int
+    timeout: asyncio.Timeout
+
+
+class Transfers:
+    """A node's open requests for blobs. They time out only if their peer's total rate is below `FLOOR_BYTES_PER_S`.
+
+    The requests to one peer share its link in an unknown order. Each therefore gets the time that its own data takes at
+    that rate, and also that of every other request to the peer which is open during its lifetime.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[bytes, list[_Transfer]] = {}
+
+    def measure_wait_s(self, peer_id: bytes) -> float:
+        """Return the age of the oldest open request to a peer, or 0 if there is none."""
+        if peer_id not in self._open:
+            return 0.0
+        return asyncio.get_running_loop().time() - self._open[peer_id][0].start_s
+
+    @contextlib.asynccontextmanager
+    async def limit(self, peer: PeerAddress, num_bytes: int, extra_s: float = 0.0) -> AsyncIterator[None]:
+        """Time a request for `num_bytes`. Cancel the block and raise `PeerUnreachable` if the peer is too slow."""
+        transfers = self._open.setdefault(peer.id, [])
+        for other in transfers:
+            deadline_s = other.timeout.when()
+            if deadline_s is not None and not other.timeout.expired():
+                other.timeout.reschedule(deadline_s + num_bytes / FLOOR_BYTES_PER_S)
+
+        shared_bytes = num_bytes + sum(other.num_bytes for other in transfers)
+        timeout = asyncio.timeout(REQUEST_TIMEOUT_S + extra_s + shared_bytes / FLOOR_BYTES_PER_S)
+        transfer = _Transfer(asyncio.get_running_loop().time(), num_bytes, timeout)
+        transfers.append(transfer)
+        try:
+            async with timeout:
+                yield
+        except TimeoutError:
+            raise PeerUnreachable(f"peer {peer} sent less than {FLOOR_BYTES_PER_S / 1024:g} KiB per second") from None
+        finally:
+            transfers.remove(transfer)
+            if not transfers:
+                del self._open[peer.id]
 
 
 async def read_message(data: bytes, offload: Offload) -> Message:

@@ -26,6 +26,12 @@ ID_BYTES = 32
 SMALL_MESSAGE_BYTES = 64 << 10
 """Messages up to this size count as small. They never wait in line behind large messages to be sent or read."""
 
+FLOOR_BYTES_PER_S = 16 << 10
+"""The transfers from a peer continue while their total rate exceeds this.
+
+It is a quarter of the slowest supported link, because the peer may be sending to other nodes too.
+"""
+
 
 Route = Literal["direct", "relayed"]
 """Whether the data of a connection goes straight to the peer, or through a forwarding server (a *relay*)."""
@@ -105,11 +111,15 @@ class Limits:
     max_non_member_bytes: int = 64 << 20
     """Total size of the requests from non-members, and of the replies to them, that are in progress."""
     receive_timeout_s: float = 30.0
-    """Time that a peer has to finish sending a request. The peer gets this much time again to read the reply."""
+    """Time that a peer has to finish sending a request."""
     handler_timeout_s: float = 60.0
     """Time that the handler has to produce a reply."""
     idle_timeout_s: float = 60.0
     """Time without a request in either direction after which a connection is closed."""
+
+    def compute_reply_timeout_s(self, num_bytes: int) -> float:
+        """Return the time that a peer has to read a reply, which shares a slow link with its other replies."""
+        return self.receive_timeout_s + self.max_requests_per_peer * num_bytes / FLOOR_BYTES_PER_S
 
 
 @dataclass(frozen=True, kw_only=True)

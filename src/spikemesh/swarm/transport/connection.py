@@ -293,7 +293,7 @@ class Connection:
             await self._send_reply(stream, kind, body)
             # iroh has only buffered the reply so far. It occupies the link until the peer has acknowledged all of it.
             charge(-len(body))
-            async with asyncio.timeout(self._limits.receive_timeout_s):
+            async with asyncio.timeout(self._limits.compute_reply_timeout_s(len(body))):
                 await stream.send().stopped()
         return True
 
@@ -313,11 +313,12 @@ class Connection:
 
     async def _send_reply(self, stream: Any, kind: FrameKind, body: bytes) -> None:
         """Send a reply. The peer's time to read it starts with the first piece, after any wait for the uplink."""
+        timeout_s = self._limits.compute_reply_timeout_s(len(body))
         async with asyncio.timeout(None) as deadline:
 
             def start_deadline() -> None:
                 if deadline.when() is None:
-                    deadline.reschedule(asyncio.get_running_loop().time() + self._limits.receive_timeout_s)
+                    deadline.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
             await self._uplink.write_frame(stream.send(), self.peer_id, kind, body, start_deadline)
 
