@@ -17,7 +17,7 @@ from spikemesh.diloco.rounds.worker import MIN_FRUITLESS_ROUNDS, Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt import Roster
-from spikemesh.swarm.crdt.moderation import BanInvite, SetBudget
+from spikemesh.swarm.crdt.moderation import BanInvite, BanKey, SetBudget
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -183,3 +183,24 @@ def test_progress_leads_the_known_tokens_by_at_most_a_round_per_other_worker(ste
         estimate.count_step(3)
         progress = estimate.update(known_tokens, budget_tokens=95)
         assert min(1, known_tokens / 100) <= progress <= min(1, (known_tokens + 10 * (num_workers - 1)) / 100)
+
+
+def test_ban_resumes_a_run_whose_budget_the_key_has_spent(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        await mesh.join(0)
+        cheater = await mesh.join(1)
+        await mesh.join(2)
+        await mesh.publish(1, 3, num_tokens=ROUND_TOKENS)
+        await mesh.settle(3)
+        await mesh.seal()
+        worker, trainer = mesh.make_worker(2, tmp_path)
+        await worker.run()
+        assert len(trainer.updates) == 1
+        await mesh.settle(4)
+
+        await mesh.decide(BanKey(cheater.id))
+        await asyncio.wait_for(worker.wait_until_unfinished(), 60)
+        await worker.run()
+        assert len(trainer.updates) == 4
+
+    run_in_mesh("gossip", scenario, genesis=make_budget_genesis(4))

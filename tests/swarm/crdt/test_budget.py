@@ -1,6 +1,8 @@
-"""All nodes agree on a run's budget, whatever the order in which they receive rival decisions."""
+"""All nodes agree on a run's budget and on how much of it is spent, in whichever order they receive decisions."""
 
 from __future__ import annotations
+
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -8,12 +10,17 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
-from spikemesh.swarm.crdt import Decision, DecisionBody, RecordSet
-from spikemesh.swarm.crdt.moderation import SetBudget, decide
+from spikemesh.run.admin.outcome import compare
+from spikemesh.swarm.crdt import Decision, DecisionBody, Manifest, RecordSet, tallies
+from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback, SetBudget, decide
+from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.crdt.roster import Budget
-from tests.support.sim.fixtures import GENESIS, RUN_ID
+from spikemesh.ui.cli.render.moderation import confirm_preview
+from tests.support.sim.fixtures import GENESIS, RUN_ID, make_entry
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, Seal, apply, make_manifest, make_pool, make_record
+from tests.swarm.crdt.test_pools import GUESTS, seal_and_follow
 
-INITIAL = RecordSet.initial(replace(GENESIS, budget_tokens=1000, round_tokens=10), RUN_ID)
+INITIAL = RecordSet.initial(replace(GENESIS, is_public=True, budget_tokens=1000, round_tokens=10), RUN_ID)
 
 
 @given(st.data(), st.lists(st.integers(1, 999), min_size=1, max_size=8, unique=True))
@@ -43,3 +50,67 @@ def test_run_without_a_budget_cannot_get_one() -> None:
         decide(records, SetBudget(1))
     signed_anyway = Decision.draft(DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, budget=Budget(1, 1)))
     assert records.with_decisions([signed_anyway]).budget_tokens is None
+
+
+KEYS = st.sampled_from([ADA, BO, *GUESTS[:6]])
+
+
+def take_random_step(data: st.DataObject, records: RecordSet, seq: int) -> RecordSet:
+    """Add a pool and a member's update, and then maybe seal, ban, remove updates or change a share."""
+    rollback_id = records.manifest.body.rollback_id
+    entries = [make_entry(key, seq, num_tokens=seq) for key in data.draw(st.sets(KEYS, min_size=2))]
+    pool = make_pool(FOUNDER, entries, seq, rollback_id=rollback_id)
+    records = apply(records, pool, make_record(ADA, seq, rollback_id=rollback_id))
+
+    key = data.draw(KEYS)
+    target = data.draw(st.sampled_from([record.id for record in records.iter_visible()]))
+    ban = BanKey(key, retract=key in records.roster.banned)
+    step = data.draw(st.sampled_from([ban, ban, Seal(), Seal(), Retract((target,)), Rollback(target)]))
+    records = apply(records, step)
+    if not isinstance(step, Seal):
+        return records
+    history = records.manifest.history
+    share = data.draw(st.sampled_from([0, FULL_SHARE // 2, FULL_SHARE]))
+    body = records.manifest.body.with_shares({history.find_id(target)[0]: share})
+    return RecordSet(records.roster, make_manifest(body, history))
+
+
+@given(st.data(), st.sampled_from([4, 100]))
+def test_ban_returns_each_token_once_on_every_node(data: st.DataObject, max_tallies: int) -> None:
+    """One node follows each manifest, one misses some, and one is new. They drop the tallies of different guests."""
+    records = INITIAL
+    followed = INITIAL.manifest
+    lagging = INITIAL.manifest
+    with mock.patch.object(tallies, "MAX_GUEST_TALLIES", max_tallies):
+        for seq in range(1, 9):
+            records = take_random_step(data, records, seq)
+            expected = 0
+            for record in records.iter_visible():
+                body = record.body
+                entries = body.pool or [make_entry(body.signer, num_tokens=body.num_tokens)]
+                if record.share:
+                    expected += sum(entry.num_tokens for entry in entries if entry.key not in records.roster.banned)
+
+            followed = records.manifest.with_tallies_from(followed)
+            caught_up = records.manifest.with_tallies_from(lagging)
+            for manifest in (followed, caught_up, records.manifest):
+                assert RecordSet(records.roster, manifest, records.tail).num_tokens == expected
+            if seq % 3 == 0:
+                lagging = caught_up
+
+
+def test_history_is_read_only_once_for_a_banned_guest_without_a_tally(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tallies, "MAX_GUEST_TALLIES", 4)
+    records = apply(INITIAL, make_pool(FOUNDER, [*GUESTS[:9], CY]), Seal(), BanKey(CY))
+    assert CY not in records.manifest.tallies.guests and records.num_tokens == 9
+    records = seal_and_follow(apply(records, make_pool(FOUNDER, [BO, CY], 2)))
+    monkeypatch.delattr(Manifest, "iter_entries")
+    assert records.num_tokens == 10
+
+
+def test_preview_of_a_ban_says_that_the_run_resumes(capsys: pytest.CaptureFixture[str]) -> None:
+    records = apply(INITIAL, make_pool(FOUNDER, [make_entry(BO, num_tokens=400), make_entry(CY, num_tokens=600)]))
+    confirm_preview(compare(records, decide(records, BanKey(CY)).records), dry_run=True, yes=False, as_json=False)
+    output = capsys.readouterr().out
+    assert "returns 600 tokens" in output and "(40 %). Running workers train the rest" in output
+    assert compare(records, decide(records, BanKey(CY, retract=True)).records).num_returned_tokens == 0

@@ -208,7 +208,7 @@ def test_records_show_who_is_a_member() -> None:
 
 def test_sealed_delta_does_not_count_again_in_any_order_of_arrival() -> None:
     first = make_record(ADA)
-    repeat = make_record(BO, delta_hash=first.body.delta_hash)
+    repeat = make_record(ADA, 2, delta_hash=first.body.delta_hash)
     sealed = apply(START, first, Seal())
     early = START.insert([repeat, first])
     assert early.num_visible == 2

@@ -165,6 +165,17 @@ def test_retracted_update_cannot_be_replayed() -> None:
     assert list_visible(apply(RUN, Retract((IDS[3], IDS[1], IDS[1])), *UPDATES)) == [0, 2, 4]
 
 
+@pytest.mark.parametrize("arrival", range(4))
+def test_copy_of_a_delta_never_keeps_the_original_out(arrival: int) -> None:
+    original = make_record(BO, weight=4096)
+    copy = make_record(ADA, delta_hash=original.body.delta_hash)
+    steps = [copy, Seal(), Retract((copy.id,))]
+    records = apply(START, *steps[:arrival], original, *steps[arrival:], Seal())
+    assert list(records.iter_visible()) == [original]
+    for signer in (ADA, BO):
+        assert not records.accepts(make_record(signer, 2, delta_hash=original.body.delta_hash))
+
+
 def test_rollback_removes_later_updates_and_those_still_on_their_way() -> None:
     records = apply(RUN, Rollback(IDS[2]))
     assert list_visible(records) == [0, 1]

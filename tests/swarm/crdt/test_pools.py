@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 import pytest
 from msgspec.structs import replace
 
+from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.admin.outcome import compare
 from spikemesh.run.monitor.audit import audit
@@ -113,6 +114,19 @@ def test_flood_of_keys_keeps_the_tallies_small_and_the_regular_guests_credit(mon
     # Some guests of the removed pools have no tally to subtract from.
     emptied = decide(records, Rollback(records.manifest.history[0].id)).records
     assert not RecordSet(emptied.roster, emptied.manifest.with_tallies_from(records.manifest)).counts
+
+
+def test_demoted_guest_keeps_its_credit_through_a_flood_until_it_is_banned(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each key of the flood has more updates and far more tokens."""
+    monkeypatch.setattr(tallies, "MAX_GUEST_TALLIES", 8)
+    earned = make_entry(GUS, 3, 3, name="Gus", is_established=True)
+    demoted = make_entry(GUS, 4, 0, name="Gus")
+    flood = [make_entry(key, 9, 9, num_tokens=1000) for key in GUESTS[1:20]]
+    records = seal_and_follow(pool(START, FOUNDER, [[earned], [demoted], flood]))
+    workers, _ = list_credited(records)
+    assert [worker.num_updates for worker in workers if worker.name == "Gus"] == [3]
+    workers, _ = list_credited(apply(records, BanKey(GUS)))
+    assert "Gus" not in [worker.name for worker in workers]
 
 
 def test_active_workers_include_the_guests_of_all_sealers_and_forget_those_who_have_left() -> None:

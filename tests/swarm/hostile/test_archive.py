@@ -6,10 +6,12 @@ import asyncio
 from pathlib import Path
 
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.swarm.crdt.moderation import Rollback
-from tests.support.sim.fixtures import make_delta, make_update
+from spikemesh.swarm.crdt.moderation import BanKey, Rollback
+from spikemesh.swarm.sync.service import DeferredHandler
+from tests.support.sim.fixtures import make_delta, make_update, peer_id
 from tests.swarm.node.cluster import NumpyTrainer
-from tests.swarm.node.mesh import ROUND_S, Mesh, run_in_mesh
+from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
+from tests.swarm.transport.memory import MemoryTransport
 
 
 def test_many_records_with_one_delta_push_out_only_one_delta() -> None:
@@ -35,6 +37,8 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
 
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0, budget_bytes=0)
+        attacker = MemoryTransport(mesh.network, id=peer_id(1))
+        await attacker.start(DeferredHandler())  # It uploads nothing.
         for _ in range(4):
             await mesh.publish(0, 20)
             await mesh.seal()
@@ -42,9 +46,11 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
         ledger = admin.ledger
         archived = [ledger.sums.read_blob(record.body.delta_hash) for record in ledger.manifest.history]
         deltas = [bytes(delta) for delta in archived if delta is not None]
+        bystander = await mesh.join(2)
         for seq, delta in enumerate(deltas[:-1], 1):
             replay, _ = make_update(1, seq, delta=delta, clock=ledger.records.next_clock)
-            await admin.admission.admit([replay.wire], admin.transport.address)
+            bystander.ledger.store.blobs.put_verified(replay.body.delta_hash, delta)
+            await admin.admission.admit([replay.wire], attacker.address)
         await mesh.seal()
         await mesh.publish(0, 10)
         await mesh.seal()
@@ -52,6 +58,27 @@ def test_replaying_the_archive_does_not_block_a_rollback() -> None:
         await mesh.settle(80)
 
     run_in_mesh("gossip", scenario)
+
+
+@each_backend
+def test_original_counts_although_a_copy_of_its_delta_was_sealed_first(backend: str) -> None:
+    async def scenario(mesh: Mesh) -> None:
+        admin = await mesh.join(0)
+        copier = await mesh.join(1)
+        await mesh.join(2, is_connected=False)
+        (original,) = await mesh.publish(2, delta=make_delta(7))
+        await mesh.publish(1, delta=make_delta(7), weight=1)
+        await mesh.wait_until_equal(admin, copier)
+        await mesh.seal()
+        await mesh.connect(2)
+        await mesh.settle(2)
+
+        await mesh.stop(1)
+        await mesh.decide(BanKey(copier.id, retract=True))
+        await mesh.settle(1)
+        assert list(admin.ledger.records.iter_visible()) == [original]
+
+    run_in_mesh(backend, scenario)
 
 
 def test_worker_that_repeats_its_delta_finishes_without_an_error(tmp_path: Path) -> None:

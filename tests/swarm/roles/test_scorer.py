@@ -20,7 +20,7 @@ from spikemesh.errors import DataError
 from spikemesh.notices import Code
 from spikemesh.swarm.codec.curve import sign_point
 from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
-from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback, SetBudget
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, SetBudget
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import scorer
 from spikemesh.swarm.roles.scorer import MAX_PERIOD_S, POINTS_PER_BUDGET, REST_RATIO
@@ -69,7 +69,7 @@ async def wait_for_last_point(mesh: Mesh) -> None:
     for node in mesh.nodes.values():
         ledger = node.ledger
         assert ledger.records.curve[-1].loss_nats == score(ledger.materialize(ledger.replica.accumulator))
-        assert ledger.records.curve[-1].num_tokens == ledger.records.num_tokens
+        assert ledger.records.curve[-1].num_tokens == ledger.records.num_merged_tokens
 
 
 def list_tokens(node: Node) -> list[int]:
@@ -338,3 +338,18 @@ def test_last_point_is_about_the_side_that_wins_a_partition(sealer: int) -> None
         assert mesh.nodes[0].ledger.records.num_tokens == budget
 
     run(scenario, budget=budget)
+
+
+def test_a_ban_keeps_the_curve_because_it_keeps_the_model() -> None:
+    async def scenario(mesh: Mesh) -> None:
+        sealer = await mesh.join(0, score=score)
+        await mesh.join(1)
+        await train(mesh, 1, BUDGET)
+        await wait_for_last_point(mesh)
+        before = list_tokens(sealer)
+        await mesh.decide(BanKey(peer_id(1)))
+        await train(mesh, 0, 1)
+        await wait_for_last_point(mesh)
+        assert list_tokens(sealer) == [*before, BUDGET + 1]
+
+    run(scenario)

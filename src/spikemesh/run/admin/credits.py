@@ -17,8 +17,9 @@ from spikemesh.swarm.crdt import RecordSet
 MAX_WORKERS = 500
 MAX_NAME_CHARS = 24
 KEY_DIGITS = 16
+PROVEN_STANDINGS = ("established", "no longer established")
 MIN_GUEST_SHARE = 0.01
-"""A guest that is not established is named only if it has this fraction of all tokens."""
+"""A guest that has never been established is named only if it has this fraction of all tokens."""
 
 
 class CreditedWorker(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +54,7 @@ def select_credited(members: Iterable[Member]) -> tuple[list[CreditedWorker], in
             num_tokens=member.num_tokens,
         )
         for member in workers
-        if member.role != "guest" or member.standing == "established" or member.num_tokens >= min_tokens
+        if member.role != "guest" or member.standing in PROVEN_STANDINGS or member.num_tokens >= min_tokens
     ][:MAX_WORKERS]
     return credited, len(workers) - len(credited)
 

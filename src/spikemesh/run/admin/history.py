@@ -42,7 +42,7 @@ class BudgetStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How much of its budget a run has trained. `spikemesh admin budget --json` prints the same fields.
 
     Attributes:
-        num_tokens: The number of tokens in the updates that count, as far as this node knows.
+        num_tokens: The number of tokens that count toward the budget, as far as this node knows.
         budget_tokens: The number at which all workers stop. None for a run that is trained with `attach`.
     """
 

@@ -73,7 +73,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
         removes_own_sealer: Whether this node is one of them.
-        num_tokens: The number of tokens in the updates that count afterward.
+        num_tokens: The number of tokens that count toward the budget afterward.
+        num_returned_tokens: The number of tokens that a ban returns to the budget, although their updates stay.
         budget_tokens: The run's budget afterward. None for a run that is trained with `attach`.
         old_budget_tokens: The budget before the command, if the command changed it.
         loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
@@ -115,6 +116,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     removed_sealers: tuple[str, ...] = ()
     removes_own_sealer: bool = False
     num_tokens: int = 0
+    num_returned_tokens: int = 0
     budget_tokens: int | None = None
     old_budget_tokens: int | None = None
     loss_before_nats: float | None = None
@@ -176,6 +178,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     removed_before = old.resets[before.manifest.body.reset].removed_sealers
     removed_after = new.resets[after.manifest.body.reset].removed_sealers
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
+    without_decision = RecordSet(old, after.manifest, after.tail)
     return Outcome(
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
         is_rollback=after.manifest.body.rollback_id != before.manifest.body.rollback_id,
@@ -196,6 +199,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         added_sealers=_format_keys(new.sealers - old.sealers),
         removed_sealers=_format_keys(set(removed_after).difference(removed_before)),
         num_tokens=after.num_tokens,
+        num_returned_tokens=after.num_banned_tokens - without_decision.num_banned_tokens,
         budget_tokens=after.budget_tokens,
         old_budget_tokens=None if before.budget_tokens == after.budget_tokens else before.budget_tokens,
     )

@@ -11,7 +11,7 @@ the admin last removed updates or a sealer, and must repeat that reset's removal
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import groupby, pairwise
@@ -22,7 +22,7 @@ from blake3 import blake3
 from spikemesh.swarm.crdt.curve import Curve, get_scored_tokens
 from spikemesh.swarm.crdt.history import BlobRef, History
 from spikemesh.swarm.crdt.records import FULL_SHARE, Genesis, Record
-from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, update_tallies
+from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, count_pooled_tokens, update_tallies
 from spikemesh.utils.coordinates import count_chunks
 
 
@@ -219,13 +219,14 @@ class Manifest:
     def leaves_room_for(self, record: Record) -> bool:
         """Return whether the history and the rollback id allow `record` to count in addition to the sealed updates.
 
-        A delta that the history has cannot count again. Replaying it would cost no upload, and would undo a retraction.
-        Only after a rollback may a worker honestly compute the same delta a second time.
+        A signer's delta cannot count again, unless it was rolled back and the worker has repeated its round. The same
+        delta from another signer does count, because nobody can tell which of the two is the copy.
         """
         if record.body.rollback_id != self.body.rollback_id or self.history.find_id(record.id):
             return False
-        positions = self.history.find_delta(record.body.delta_hash)
-        return all(self.get_removal(position) == "rolled back" for position in positions)
+        entries = map(self.get_entry, self.history.find_delta(record.body.delta_hash))
+        own_entries = (entry for entry in entries if entry.record.body.signer == record.body.signer)
+        return all(entry.removal == "rolled back" for entry in own_entries)
 
     def count_sealed(self, start: int = 0) -> int:
         """Return the number of sealed updates from position `start` on."""
@@ -292,6 +293,23 @@ class Manifest:
             return self.known_tallies
         tallies = update_tallies(Tallies(), (), self.iter_entries(), self.iter_backward())
         return tallies.with_pages(self.history, 0)
+
+    def count_banned_tokens(self, banned: Set[bytes]) -> int:
+        """Return the tokens that these members and guests have in the sealed updates whose share is not 0.
+
+        The result is exact. If guests' tallies have been dropped, that takes one pass over the history for a new ban.
+        """
+        tallies = self.tallies
+        num_tokens = sum(tallies.workers[key].num_counting_tokens for key in banned if key in tallies.workers)
+        if not tallies.has_dropped_guests:
+            return num_tokens + sum(tallies.guests[key].num_counting_tokens for key in banned if key in tallies.guests)
+
+        new_totals = {key: 0 for key in banned if key not in tallies.banned_guest_tokens}
+        if new_totals:
+            for entry in self.iter_entries():
+                count_pooled_tokens(new_totals, entry, 1)
+            tallies.banned_guest_tokens.update(new_totals)
+        return num_tokens + sum(tallies.banned_guest_tokens[key] for key in banned)
 
     def with_tallies_from(self, other: Manifest) -> Manifest:
         """Return this manifest with tallies that are computed from those of `other`, and from what has changed."""

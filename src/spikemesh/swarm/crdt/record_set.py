@@ -39,7 +39,8 @@ ID_DIGITS = 64
 class RecordSet:
     """An immutable set of records whose signatures have been verified.
 
-    The history can have millions of records. Only `__iter__` and `iter_visible` read all of it.
+    The history can have millions of records. `__iter__` and `iter_visible` read all of it, and
+    `num_banned_tokens` may do so once after a ban.
 
     Attributes:
         roster: The admin's decisions.
@@ -110,7 +111,7 @@ class RecordSet:
     def curve(self) -> Curve:
         """The manifest's validation curve, without the points of removed sealers or of tokens that no longer count."""
         by_sealers = (point for point in self.manifest.body.curve if point.signer in self.roster.sealers)
-        return tuple(point for point in by_sealers if point.num_tokens <= self.num_tokens)
+        return tuple(point for point in by_sealers if point.num_tokens <= self.num_merged_tokens)
 
     def __iter__(self) -> Iterator[Record]:
         """Iterate in log order: over the history, including removed updates, and then over `unsealed`."""
@@ -228,7 +229,7 @@ class RecordSet:
         num_updates, num_tokens = self._unsealed_credit.get(key, Credit())
         for tally in self.list_tallies(key):
             num_updates += max(0, tally.num_updates - tally.num_discarded)
-            num_tokens += max(0, tally.num_tokens - tally.num_discarded_tokens)
+            num_tokens += tally.num_counting_tokens
         return Credit(num_updates, num_tokens)
 
     @cached_property
@@ -256,11 +257,24 @@ class RecordSet:
         return find_active_workers(record.body for record in self.iter_newest(MAX_ACTIVE_UPDATES))
 
     @cached_property
-    def num_tokens(self) -> int:
-        """The run's progress: the number of tokens in the visible updates whose share is not 0."""
-        tallies = self.manifest.tallies.workers.values()
-        num_sealed = sum(tally.num_tokens - tally.num_discarded_tokens for tally in tallies)
+    def num_merged_tokens(self) -> int:
+        """The number of tokens in the model, which are those of the visible updates whose share is not 0."""
+        num_sealed = sum(tally.num_counting_tokens for tally in self.manifest.tallies.workers.values())
         return num_sealed + sum(record.body.num_tokens for record in self.unsealed.values() if record.share)
+
+    @cached_property
+    def num_banned_tokens(self) -> int:
+        """How many of the merged tokens have returned to the budget, because their keys are banned."""
+        banned = self.roster.banned
+        if not banned or self.budget_tokens is None:
+            return 0
+        num_unsealed = sum(credit.num_tokens for key, credit in self._unsealed_credit.items() if key in banned)
+        return self.manifest.count_banned_tokens(banned) + num_unsealed
+
+    @property
+    def num_tokens(self) -> int:
+        """The run's progress: the merged tokens, without those of banned keys."""
+        return self.num_merged_tokens - self.num_banned_tokens
 
     @property
     def budget_tokens(self) -> int | None:
@@ -270,7 +284,7 @@ class RecordSet:
 
     @property
     def is_budget_spent(self) -> bool:
-        """Whether training is complete. A larger budget or the removal of updates can make this False again."""
+        """Whether training is complete. A larger budget, a ban or removing updates can make this False again."""
         return self.budget_tokens is not None and self.num_tokens >= self.budget_tokens
 
     def get_latest(self, key: bytes) -> Update | None:

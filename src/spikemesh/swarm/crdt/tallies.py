@@ -28,8 +28,8 @@ MAX_LISTED_RETRACTIONS = 16
 MAX_GUEST_TALLIES = 4096
 """The most guests that have a tally. Keys cost nothing, and a node saves all tallies at each seal.
 
-Beyond that number, a node keeps the tallies of the guests with the most updates and of the most recent guests. The
-credit of any other guest starts again from zero. The model and the budget do not depend on guests' tallies.
+Beyond that number, a node keeps the tallies that `_select_main_guests` chooses. The credit of any other guest starts
+again from zero. The model and the budget do not depend on which tallies a node has kept.
 """
 
 
@@ -77,6 +77,11 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     invites: frozenset[bytes] = frozenset()
     retracted: tuple[bytes, ...] = ()
 
+    @property
+    def num_counting_tokens(self) -> int:
+        """The number of tokens of the sealed updates whose share is not 0."""
+        return max(0, self.num_tokens - self.num_discarded_tokens)
+
 
 class Tallies(msgspec.Struct, frozen=True):
     """The totals of a history.
@@ -85,11 +90,16 @@ class Tallies(msgspec.Struct, frozen=True):
         workers: The tally of each worker that has an update, by `Update.worker`. Together they count each token once.
         guests: The tally of each guest that a pool lists, by the guest's public key.
         page_delta_bytes: The total size of the distinct deltas on each page.
+        has_dropped_guests: Whether `guests` has ever exceeded its limit, and so may be incomplete.
+        banned_guest_tokens: The exact tokens that each banned key has in the pools that count. This is a cache, to
+            which `Manifest.count_banned_tokens` adds keys, and which `update_tallies` keeps up to date.
     """
 
     workers: dict[bytes, Tally] = {}
     guests: dict[bytes, Tally] = {}
     page_delta_bytes: tuple[int, ...] = ()
+    has_dropped_guests: bool = False
+    banned_guest_tokens: dict[bytes, int] = {}
 
     def with_pages(self, history: History, num_unchanged: int) -> Tallies:
         """Return tallies with `page_delta_bytes` for `history`, whose first records are unchanged."""
@@ -97,13 +107,21 @@ class Tallies(msgspec.Struct, frozen=True):
         while len(sizes) * PAGE_RECORDS < len(history):
             page = history.get_page(len(sizes))
             sizes.append(count_delta_bytes(page))
-        return Tallies(self.workers, self.guests, tuple(sizes))
+        return msgspec.structs.replace(self, page_delta_bytes=tuple(sizes))
 
 
 def count_delta_bytes(records: Iterable[Record]) -> int:
     """Return the disk space that the deltas of `records` need. A repeated delta is stored once."""
     sizes = {record.body.delta_hash: record.body.delta_bytes for record in records}
     return sum(sizes.values())
+
+
+def count_pooled_tokens(totals: dict[bytes, int], entry: Entry, sign: int) -> None:
+    """If `entry` is a pool that counts, add or subtract the tokens of those of its guests that `totals` has."""
+    if entry.removal is None and entry.record.share > 0:
+        for guest in entry.record.body.pool or ():
+            if guest.key in totals:
+                totals[guest.key] += sign * guest.num_tokens
 
 
 def update_tallies(
@@ -119,6 +137,8 @@ def update_tallies(
     """
     workers = _Editor(old.workers)
     guests = _Editor(old.guests)
+    has_dropped_guests = old.has_dropped_guests
+    banned_guest_tokens = dict(old.banned_guest_tokens)
 
     def iter_bookings(entry: Entry) -> Iterator[tuple[_Editor, _Booking]]:
         body = entry.record.body
@@ -127,13 +147,16 @@ def update_tallies(
             yield guests, _Booking(guest.key, entry, body.narrow_to(guest), guest.num_updates)
 
     for entry in left:
+        count_pooled_tokens(banned_guest_tokens, entry, -1)
         for editor, booking in iter_bookings(entry):
             editor.subtract(booking)
     for entry in entered:
+        count_pooled_tokens(banned_guest_tokens, entry, 1)
         for editor, booking in iter_bookings(entry):
             editor.add(booking)
         if len(guests.tallies) > MAX_GUEST_TALLIES:
             guests.keep_only(_select_main_guests(guests.tallies))
+            has_dropped_guests = True
     workers.drop_empty()
     guests.drop_empty()
 
@@ -144,12 +167,16 @@ def update_tallies(
             break
         for editor, booking in iter_bookings(older):
             editor.offer_latest(booking)
-    return Tallies(workers.tallies, guests.tallies, old.page_delta_bytes)
+    return Tallies(workers.tallies, guests.tallies, old.page_delta_bytes, has_dropped_guests, banned_guest_tokens)
 
 
 def _select_main_guests(tallies: dict[bytes, Tally]) -> set[bytes]:
-    """Return the guests with the most updates and the most recent ones, leaving room for many new keys."""
-    busiest = heapq.nlargest(MAX_GUEST_TALLIES // 2, tallies, key=lambda key: tallies[key].num_updates)
+    """Return the guests with the most updates and the most recent ones, leaving room for many new keys.
+
+    A guest that was ever established comes first. Sealers establish few keys per hour, so a flood cannot displace it.
+    """
+    ranks = {key: (tally.was_established, tally.num_updates) for key, tally in tallies.items()}
+    busiest = heapq.nlargest(MAX_GUEST_TALLIES // 2, ranks, key=ranks.__getitem__)
     newest = heapq.nlargest(MAX_GUEST_TALLIES // 4, tallies, key=lambda key: tallies[key].last_position)
     return {*busiest, *newest}
 

@@ -347,6 +347,9 @@ class Ledger:
     def _switch_to(self, records: RecordSet) -> None:
         """Put a record set with new decisions or a new manifest into effect, on disk and then in memory."""
         old = self.replica
+        # Counting a new ban's tokens may read the history. Do that outside the event loop, and save the result below.
+        _ = records.num_banned_tokens
+
         # Most decisions, such as an invite, change no update, and then the sum need not be computed again.
         is_same_sum = records.manifest is self.manifest and records.tail.keys() == old.records.tail.keys()
         if is_same_sum:

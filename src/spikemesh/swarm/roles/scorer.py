@@ -124,13 +124,14 @@ class Scorer:
         # While a branch of a partition waits to be averaged, the model is about to change even without training.
         records = self._ledger.records
         budget = records.budget_tokens
-        if budget is None or records.waiting or not scored_tokens < records.num_tokens <= MAX_COUNTER:
+        num_tokens = records.num_merged_tokens
+        if budget is None or records.waiting or not scored_tokens < num_tokens <= MAX_COUNTER:
             return False
         if not scored_tokens and self._ledger.genesis.is_public:  # Its page should show a loss from the start.
             return True
         if records.is_budget_spent or now_s - self._scored_at_s >= MAX_PERIOD_S:
             return True
-        return POINTS_PER_BUDGET * records.num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
+        return POINTS_PER_BUDGET * num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
 
     def _score_and_time(self, weights: Vector, progress: Progress) -> float:
         # The elapsed time would also count the waits of a busy machine, and leave a short run with hardly any points.
@@ -163,7 +164,7 @@ class Scorer:
             raise SpikemeshError(f"its loss is {loss_nats:g}, so its training has diverged.")
         identity = context.identity
         point = CurvePoint(
-            num_tokens=replica.records.num_tokens,
+            num_tokens=replica.records.num_merged_tokens,
             loss_nats=loss_nats,
             digest=replica.digest,
             signer=identity.id,

@@ -88,9 +88,10 @@ class Sealer:
         if records.manifest.body.reset != self._own_points_reset:
             return ()
         published_tokens = get_scored_tokens(records.curve)
-        points = tuple(point for point in self._own_points if published_tokens < point.num_tokens <= records.num_tokens)
+        num_tokens = records.num_merged_tokens
+        points = tuple(point for point in self._own_points if published_tokens < point.num_tokens <= num_tokens)
         # After a partition, another model may have just as many tokens.
-        if points and points[-1].num_tokens == records.num_tokens and points[-1].digest != self._ledger.replica.digest:
+        if points and points[-1].num_tokens == num_tokens and points[-1].digest != self._ledger.replica.digest:
             return points[:-1]
         return points
 
@@ -238,7 +239,7 @@ def _cut_curve(ledger: Ledger, draft: Manifest) -> Curve:
     if draft.body.reset == current.reset and draft.body.shares == current.shares:
         return result.curve
     # After a retraction or a partition, a point with exactly the remaining tokens may be about another model.
-    return tuple(point for point in result.curve if point.num_tokens < result.num_tokens)
+    return tuple(point for point in result.curve if point.num_tokens < result.num_merged_tokens)
 
 
 def refuse_if_damaged(ledger: Ledger) -> None:

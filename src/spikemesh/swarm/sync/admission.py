@@ -359,13 +359,18 @@ class Admission:
         """Read or download a record's delta. If the delta is invalid, reject the record and return None."""
         body = record.body
         signer = self._peers.get(record.body.signer)
-        stored = await self._offload(self._ledger.sums.read_blob, body.delta_hash)
+        # A delta that the history has already must be uploaded again, by the announcer or the signer. Otherwise a
+        # member could empty the archive at no cost, by signing the others' old deltas.
+        is_repeated = bool(self._ledger.manifest.history.find_delta(body.delta_hash))
+        stored = None if is_repeated else await self._offload(self._ledger.sums.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a stalling peer cannot hold up the bucket's poll.
         is_peer = isinstance(source, PeerAddress)
         sources = [source]
         if is_peer and signer is not None:
             sources.append(signer.address)
-        blob = stored or await self._downloader.download(body.delta_hash, body.delta_bytes, sources, ask_others=is_peer)
+        ask_others = is_peer and not is_repeated
+        download = self._downloader.download
+        blob = stored or await download(body.delta_hash, body.delta_bytes, sources, ask_others=ask_others)
         try:
             await self._offload(self._ledger.sums.check_delta, body, blob)
         except InvalidData as error:

@@ -122,8 +122,8 @@ class Seal:
         return {work.id: work for work in self.history if work.id not in self.reset.removed}
 
     @cached_property
-    def used_values(self) -> Set[int]:
-        return {work.value for work in self.history if self.reset.removed.get(work.id) != "rolled back"}
+    def used_values(self) -> Set[tuple[bytes, int]]:
+        return {(work.signer, work.value) for work in self.history if self.reset.removed.get(work.id) != "rolled back"}
 
 
 class Rules:
@@ -178,7 +178,7 @@ class View:
         """Return whether an update belongs in the tail."""
         if work.rollback_id != self.seal.reset.rollback_id:
             return False
-        if work.id in self.seal.reset.removed or work.value in self.seal.used_values:
+        if work.id in self.seal.reset.removed or (work.signer, work.value) in self.seal.used_values:
             return False
         return self.rules.is_welcome(work) or self.rules.is_exempt(work)
 

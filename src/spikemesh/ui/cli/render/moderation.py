@@ -111,7 +111,9 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
     removed = format_count(preview.num_removed_updates, "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
     yield from _describe_removed_guests(preview.removed_guests)
-    if preview.removed_updates and preview.budget_tokens is not None:
+    if preview.num_returned_tokens:
+        yield f"this returns {preview.num_returned_tokens:,} tokens to the budget, and their updates stay in the model"
+    if (preview.removed_updates or preview.num_returned_tokens) and preview.budget_tokens is not None:
         yield from _describe_remaining(preview)
     if preview.num_restored_updates:
         restored = format_count(preview.num_restored_updates, "other update")
@@ -189,6 +191,9 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"the invite's other users stay members: {_format_keys(outcome.kept_keys)}"
         command = f"spikemesh admin ban {quote_path(folder)} --invite {quote_path(outcome.revoked_invites[0])}"
         yield f"if those keys belong to the same person, also run: {command}"
+    if outcome.num_returned_tokens:
+        yield f"returned {outcome.num_returned_tokens:,} tokens to the budget"
+        yield from _describe_remaining(outcome)
     if outcome.old_budget_tokens:
         yield f"changed {_describe_budget_change(outcome)}"
         yield from _describe_remaining(outcome)
