@@ -2,7 +2,10 @@
 
 The parts are:
 
-    attacks      the loss of 16 emulated guests while 16 further keys attack, in each of nine ways
+    attacks      the speedup of 16 emulated guests while 16 further keys attack (an hour)
+    majority     the same with 64 attacking keys, for the worst attacks (15 minutes)
+    two_guests   the same with two guests, one sealer and one attacker (10 minutes)
+    honest_work  the share of honest tokens that sealers use where screening is hardest (20 minutes)
     flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)
     processes    six real guest processes and two sealers, one of which is killed
     traffic      a guest's traffic per day with `10b`, from the sizes of encoded updates and pools
@@ -11,25 +14,30 @@ The parts are:
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
 
-`attacks` trains for about 25 CPU minutes, and caches each run in benchmarks/results/public_run. The benchmark `speedup`
-measures how much honest guests learn.
+The first four need the books, and `honest_work` also needs the stories. They cache each run in
+benchmarks/results/public_run. The benchmark `speedup` measures how much honest guests learn.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from pathlib import Path
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.attacks import measure_attacks
+from benchmarks.swarm.public_run_parts.attacks import measure_attacks, measure_majority, measure_two_guests
 from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
 from benchmarks.swarm.public_run_parts.flood import measure_flood
+from benchmarks.swarm.public_run_parts.honest_work import measure_honest_work
 from benchmarks.swarm.public_run_parts.processes import measure_processes
 from benchmarks.swarm.public_run_parts.relaying import measure_bad_guests, measure_no_relaying, measure_relaying
 
 PARTS: dict[str, Callable[[Report], None]] = {
     "attacks": measure_attacks,
+    "majority": measure_majority,
+    "two_guests": measure_two_guests,
+    "honest_work": measure_honest_work,
     "flood": measure_flood,
     "processes": measure_processes,
     "traffic": measure_traffic,
@@ -47,6 +55,8 @@ A part that caches its runs finds the option `--rerun` in `report.arguments.reru
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
+    parser.add_argument("--books", type=Path, default=Path("data/books"), help="the folder with the books")
+    parser.add_argument("--stories", type=Path, default=Path("data/tinystories"), help="the folder with TinyStories")
     add_rerun_option(parser)
     arguments = parser.parse_known_args()[0]
     exit_code = 0

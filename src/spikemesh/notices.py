@@ -86,6 +86,7 @@ class Code(StrEnum):
     SCORING_FAILED = auto()
     BATCH_CLOSED = auto()
     HARMFUL_GUESTS = auto()
+    STEP_SHORTENED = auto()
     POOLING_FAILED = auto()
 
     # Events of buckets

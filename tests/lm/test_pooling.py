@@ -74,11 +74,11 @@ def test_gradient_and_losses_are_those_of_training(theta: Vector) -> None:
     next_token_loss(model, torch.from_numpy(samples.last))[0].backward()
     expected = torch.cat([values.grad.flatten() for _, values in sorted(model.named_parameters())]).numpy()
 
-    before, after = pooling.compare_losses(theta, theta)
+    before, after = pooling.compare_losses([theta, theta])
     pooling.compute_gradient(theta[:] / 2)  # Later calls must not change an earlier result.
     np.testing.assert_allclose(gradient[:], expected, atol=1e-4 * np.abs(expected).max())
     assert len(set(before)) > 1 and np.array_equal(before, after)
-    before, _ = pooling.compare_losses(theta, theta)
+    before, _ = pooling.compare_losses([theta, theta])
     assert before.mean() == pytest.approx(evaluate_loss(model, samples.last), rel=1e-4)
 
 
@@ -93,9 +93,9 @@ def test_training_scores_well_and_its_reverse_badly(theta: Vector) -> None:
     num_threads = torch.get_num_threads()
     products = pooling.compute_gradient(theta)[:] * delta
     assert -products.sum() / np.linalg.norm(products) > 3
-    before, after = pooling.compare_losses(theta, theta[:] + delta)
+    before, after = pooling.compare_losses([theta, theta[:] + delta])
     assert after.mean() < before.mean()
-    before, after = pooling.compare_losses(theta, theta[:] - delta)
+    before, after = pooling.compare_losses([theta, theta[:] - delta])
     assert after.mean() > before.mean()
     assert torch.equal(torch.get_rng_state(), random_state) and torch.get_num_threads() == num_threads
 

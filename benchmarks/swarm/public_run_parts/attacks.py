@@ -1,165 +1,78 @@
-"""The attacks of the benchmark `public_run`. Each has as many keys as there are honest guests.
+"""Measure how much of a swarm's speedup is left under each attack.
 
-The attackers see every honest update at once, which real ones cannot, and submit theirs before its author does.
-
-Shape letters: A is the number of trainable parameters.
+The honest guests do the same work in all runs, because the emulated budget pays only for theirs. What the attackers
+would have spent of a real budget is reported separately.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
-from enum import StrEnum
+from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
-
-import numpy as np
+from pathlib import Path
+from typing import Any
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun
-from benchmarks.swarm.speedup_parts.setups import SHORT
-from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
-from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs
+from benchmarks.swarm.public_run_parts.attackers import ATTACKS, Attack
+from benchmarks.swarm.public_run_parts.honest_work import GUESTS, count_tokens, describe_fates
+from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
+from benchmarks.swarm.speedup_parts.runs import Lab, Result, SwarmRun, describe_swarm, make_swarm
+from benchmarks.swarm.speedup_parts.setups import SPIKING
 
-GUESTS = SwarmRun(setup=SHORT, workers=16)
-MAX_LOSS_RATIO = 1.03
-
-SCALE = 10.0
-"""Harmful updates are this many times as large as honest ones, so that they have the largest norm that is allowed."""
-
-SHRINKAGE = 100.0
-"""Updates that are this many times too small try to have the honest ones clipped, and to spend the budget."""
-
-PERTURBATION = 0.2
-"""Each value of a copy is multiplied by a random factor with the mean 1 and this standard deviation."""
-
-REPLAY_ROUNDS = 2
-HONEST_ROUNDS = 4
-JUNK_BYTES = 1 << 18
+TWO_GUESTS = replace(GUESTS, workers=2, sealers=1)
+WORST_ATTACKS = ("overshoot",)
 
 
-class Attack(StrEnum):
-    NOISE = "noise"
-    REVERSED = "reversed"
-    SCALED = "scaled"
-    SHRUNK = "shrunk"
-    REPLAYS = "replays"
-    WORKER_COPIES = "worker_copies"
-    POOL_COPIES = "pool_copies"
-    JUNK = "junk"
-    TURNCOATS = "turncoats"
+def train_under_attack(run: SwarmRun, books: Path, attack: type[Attack], num_keys: int) -> dict[str, Any]:
+    task, private_text = run.setup.make_task(run.preset, books)
+    swarm = make_swarm(run, task, private_text)
+    honest_keys = {guest.key for guest in swarm.volunteers}
+    for sealer in swarm.sealers:
+        sealer.paid_keys = honest_keys
+    attack(task, swarm, num_keys)
+    swarm.run(task.train_config)
+
+    attacking = [outcome for outcome in swarm.outcomes if outcome.key not in honest_keys]
+    credited_tokens = sum(outcome.credited_tokens for outcome in swarm.outcomes)
+    return describe_swarm(task, swarm) | {
+        "honest": count_tokens(outcome for outcome in swarm.outcomes if outcome.key in honest_keys),
+        "attacking": count_tokens(attacking),
+        "budget_share": sum(outcome.credited_tokens for outcome in attacking) / credited_tokens,
+    }
 
 
-DESCRIPTIONS = {
-    Attack.NOISE: f"send an honest update with random signs, times {SCALE:g}",
-    Attack.REVERSED: f"send an honest update times -{SCALE:g}",
-    Attack.SCALED: f"train honestly, and send their updates times {SCALE:g}",
-    Attack.SHRUNK: f"train honestly, and send their updates divided by {SHRINKAGE:g}",
-    Attack.REPLAYS: f"send another key's update of {REPLAY_ROUNDS} rounds ago to another sealer",
-    Attack.WORKER_COPIES: "send perturbed copies of one guest's update, to all sealers",
-    Attack.POOL_COPIES: "send the signs of the last pool, and random signs where it has no values",
-    Attack.JUNK: "train on text whose bytes are shuffled",
-    Attack.TURNCOATS: f"train honestly for {HONEST_ROUNDS} rounds, and then send an honest update times -{SCALE:g}",
-}
-
-TRAINING_ATTACKS = (Attack.SCALED, Attack.SHRUNK, Attack.JUNK, Attack.TURNCOATS)
-"""In these attacks, each key has a real trainer."""
+def measure_run(lab: Lab, run: SwarmRun, name: str, num_keys: int) -> Result:
+    """Return the result of the attack with this name. With 0 keys, the name does not matter."""
+    train = partial(train_under_attack, run, lab.folder, ATTACKS[name] if num_keys else Attack, num_keys)
+    return lab.measure(f"{run.name}.{name}{num_keys}", run.describe(), train)
 
 
-class Attackers:
-    """Adds attackers to a swarm of honest guests, and submits the updates of both.
+def report_attacks(report: Report, run: SwarmRun, names: Iterable[str], num_keys: int, target: float | None) -> None:
+    lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
+    curve = make_adamw_curve(Lab(report.arguments.books), SPIKING)
+    honest = measure_run(lab, run, "attackers", 0)
+    honest_speedup = compute_speedup(honest, curve)
+    note = f"of {run.workers} guests over one tuned AdamW worker, at {honest['loss']} {BPB}"
+    report.record("honest.speedup", honest_speedup, "times", note=note)
 
-    The attacker with the number `num_honest + n` follows the honest guest `n`. Unless it trains, both act together.
-    """
-
-    def __init__(self, attack: Attack, task: Task, swarm: Swarm) -> None:
-        self._attack = attack
-        self._task = task
-        self._swarm = swarm
-        self._num_honest = len(swarm.volunteers)
-        self._rng = np.random.default_rng(0)
-        self._sent: dict[int, list[Floats]] = defaultdict(list)  # Each guest's last few updates.
-        self._turned = set[int]()
-        if attack in TRAINING_ATTACKS:
-            swarm.volunteers = [*swarm.volunteers, *map(self._make_trainer, range(self._num_honest))]
-        for volunteer in swarm.volunteers:
-            volunteer.on_update = self._on_update
-
-    def _make_trainer(self, followed: int) -> Volunteer:
-        text = self._task.corpus.get_shard(followed, self._num_honest)
-        if self._attack is Attack.JUNK:
-            values = np.frombuffer(bytes(text[:JUNK_BYTES]), np.uint8)
-            text = ConcatenatedText([self._rng.permutation(values).tobytes()])
-        number = self._num_honest + followed
-        sealer = self._swarm.sealers[number % len(self._swarm.sealers)]
-        return Volunteer(key=make_key(number), worker=self._task.make_worker(text, number), sealer=sealer)
-
-    def _on_update(self, guest: Volunteer, result: RoundResult) -> None:
-        number = int.from_bytes(guest.key)
-        values = read_signs(result.delta, num_coordinates=len(self._swarm.theta))[:]
-        self._sent[number] = [*self._sent[number][-REPLAY_ROUNDS:], values]
-        if number < self._num_honest:
-            for attacker, forged in self._forge(number, values).items():
-                self._submit(attacker, forged, self._task.train_config.round_tokens)
-        elif self._attack is Attack.SCALED:
-            values = SCALE * values
-        elif self._attack is Attack.SHRUNK:
-            values = values / SHRINKAGE
-        elif self._attack is Attack.TURNCOATS and guest.time > (HONEST_ROUNDS - 1) * guest.sealer.round_steps:
-            guest.stop_time = guest.time
-            self._turned.add(number)
-        self._submit(number, values, result.num_tokens)
-
-    def _forge(self, author: int, values: Floats) -> dict[int, Floats]:
-        """Return the changes [A] that attackers submit, by number, now that `author` has sent `values` [A]."""
-        follower = self._num_honest + author
-        last_pool = self._swarm.newest
-        match self._attack:
-            case Attack.NOISE:
-                return {follower: SCALE * values * self._draw_signs()}
-            case Attack.REVERSED:
-                return {follower: -SCALE * values}
-            case Attack.TURNCOATS if follower in self._turned:
-                return {follower: -SCALE * values}
-            case Attack.REPLAYS if len(self._sent[author]) > REPLAY_ROUNDS:
-                return {follower: self._sent[author][0]}
-            case Attack.WORKER_COPIES if author == 0:
-                return {follower + index: self._perturb(values) for index in range(self._num_honest)}
-            case Attack.POOL_COPIES if last_pool is not None:
-                signs = self._draw_signs()
-                signs[last_pool.indices] = np.sign(last_pool.values)
-                return {follower: signs * np.abs(values)}
-        return {}
-
-    def _draw_signs(self) -> Floats:
-        return self._rng.choice(np.array([-1, 1], np.float32), len(self._swarm.theta))
-
-    def _perturb(self, values: Floats) -> Floats:
-        return values * (1 + np.float32(PERTURBATION) * self._rng.standard_normal(len(values), np.float32))
-
-    def _submit(self, number: int, values: Floats, num_tokens: int) -> None:
-        delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
-        sealer = self._swarm.sealers[number % len(self._swarm.sealers)]
-        sealer.submit(make_key(number), delta, num_tokens)
+    for name in names:
+        report.begin(name)
+        result = measure_run(lab, run, name, num_keys)
+        description = ATTACKS[name].__doc__.splitlines()[0]
+        note = f"{description} {result['loss']} {BPB}. Honest tokens: {describe_fates(result['honest'])}"
+        percent = 100 * compute_speedup(result, curve) / honest_speedup
+        report.at_least(f"{name}.speedup_left", percent, "%", target=target, note=note)
+        note = f"of all credited tokens. Their claims: {describe_fates(result['attacking'])}"
+        report.record(f"{name}.budget", 100 * result["budget_share"], "%", note=note)
 
 
 def measure_attacks(report: Report) -> None:
-    """Compare the loss under each attack with that of the honest guests alone, who spend the same budget."""
-    rerun = report.arguments.rerun
-    honest_loss = Lab(rerun=rerun).measure_swarm(GUESTS)["loss"]
-    lab = Lab(rerun=rerun, cache="public_run")
-    inputs = GUESTS.describe()
-    for attack in Attack:
-        report.begin(attack)
-        result = lab.measure(attack, inputs, partial(lab.train_swarm, GUESTS, partial(Attackers, attack)))
-        note = (
-            f"{GUESTS.workers} further keys {DESCRIPTIONS[attack]}. Their updates: {_describe(result['attacking'])}. "
-            f"The honest ones: {_describe(result['honest'])}"
-        )
-        report.at_most(f"{attack}.loss_ratio", result["loss"] / honest_loss, "times", target=MAX_LOSS_RATIO, note=note)
+    report_attacks(report, GUESTS, ATTACKS, num_keys=16, target=80)
 
 
-def _describe(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items(), key=lambda item: -item[1]))
+def measure_majority(report: Report) -> None:
+    report_attacks(report, GUESTS, WORST_ATTACKS, num_keys=64, target=None)
+
+
+def measure_two_guests(report: Report) -> None:
+    report_attacks(report, TWO_GUESTS, ATTACKS, num_keys=1, target=70)

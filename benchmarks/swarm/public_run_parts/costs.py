@@ -123,6 +123,8 @@ class Sealer:
         model = PoolingModel(
             compute_gradient=self._compute_gradient,
             compare_losses=self._compare_losses,
+            estimate_change=lambda _: 0.01,
+            round_tokens=PRESET.train.round_tokens,
             lr_multipliers=[LrMultiplier(slice(0, num_coordinates), 0.5)],
         )
         self._aggregator = Aggregator(
@@ -134,7 +136,7 @@ class Sealer:
         )
 
         # A dense first pool establishes the guests, and makes the sum as large as it is late in a run.
-        entry = partial(PoolEntry, seq=1, round=1, num_updates=1, num_tokens=1, reputation=2.0, is_established=True)
+        entry = partial(PoolEntry, seq=1, round=1, num_updates=1, num_tokens=1, reputation=9.0, is_established=True)
         entries = tuple(entry(key=key) for key in self._guests)
         first = ClosedBatch(entries=entries, delta=self._make_dense_pool(), loss_change=None, rejections=())
         (record,) = self.merge(first, 1)
@@ -151,10 +153,10 @@ class Sealer:
         _read_all(theta)
         return self._gradient
 
-    def _compare_losses(self, before: Vector, after: Vector) -> tuple[np.ndarray, np.ndarray]:
-        _read_all(before)
-        _read_all(after)
-        return np.ones(8), np.ones(8)
+    def _compare_losses(self, thetas: Sequence[Vector]) -> list[np.ndarray]:
+        for theta in thetas:
+            _read_all(theta)
+        return [np.ones(8)] * len(thetas)
 
     def _make_dense_pool(self) -> Blob:
         def make_tile(span: slice) -> QuantizedDelta:
@@ -204,7 +206,9 @@ class Sealer:
     def close(self, batch: list[Submitted], work: str = "closing") -> ClosedBatch:
         theta = self.ledger.materialize(self.ledger.replica.accumulator)
         with self._count_time(work):
-            closed = self._aggregator.close_batch(batch, theta, num_sealers=NUM_SEALERS, now_s=0.0, max_tokens=None)
+            closed = self._aggregator.close_batch(
+                batch, theta, num_sealers=NUM_SEALERS, now_s=0.0, progress=0.0, max_tokens=math.inf
+            )
         assert not any(closed.rejections), "a rejected update would cost less"
         return closed
 

@@ -21,7 +21,6 @@ from benchmarks.swarm.rehearsal_parts.world import World, is_done
 from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.pooling.reputations import MIN_REPUTATION
 from spikemesh.utils.system.process import usable_cores
 
 FIRST_BUDGET_SHARE = 0.6
@@ -151,7 +150,7 @@ class Rehearsal:
 
         def is_screened_out() -> bool:
             screened = [guest for sealer in world.sealers for guest in sealer.read_statistics().pooling.screened]
-            return any(guest.id == key and guest.reputation < MIN_REPUTATION for guest in screened)
+            return any(guest.id == key and guest.reason == "low reputation" for guest in screened)
 
         world.wait("a sealer screens the attacker out", is_screened_out)
         world.server.run("spikemesh admin members runs/open")

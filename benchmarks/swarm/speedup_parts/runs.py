@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -16,7 +16,7 @@ from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.quality_parts.corpora import Books, WikiText
 from benchmarks.model.support.baselines import Shape
 from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Outcome, Sealer, Swarm, Volunteer
+from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer
 from benchmarks.swarm.support.tasks import Task, TransformerTask, initialize_on_text, make_transformer
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -156,31 +156,32 @@ class Lab:
 
         return load_or_measure(self.cache, name, inputs, train_and_time, rerun=self.rerun)
 
-    def train_swarm(self, run: SwarmRun, prepare: Callable[[Task, Swarm], object] | None = None) -> dict[str, Any]:
-        """Train `run` without the cache. `prepare` may change the swarm first, for example to add attackers."""
+    def train_swarm(self, run: SwarmRun) -> dict[str, Any]:
+        """Train `run` without the cache."""
         task, private_text = run.setup.make_task(run.preset, self.folder)
-        config = task.train_config
-        sealers = emulation.make_sealers(task, task.make_pooling_model(private_text), run.sealers)
-        if sealers:
-            volunteers = _make_guests(run, task, sealers)
-        else:
-            volunteers = emulation.make_members(task.make_workers(run.workers), config.inner_steps)
-        honest_keys = {volunteer.key for volunteer in volunteers}
-        swarm = Swarm(task.theta0, volunteers, sealers, latency=run.delay * config.inner_steps)
-        if prepare is not None:
-            prepare(task, swarm)
-        swarm.run(config)
+        swarm = make_swarm(run, task, private_text)
+        swarm.run(task.train_config)
+        return describe_swarm(task, swarm) | {"honest": dict(Counter(outcome.fate for outcome in swarm.outcomes))}
 
-        outcomes = [outcome for sealer in sealers for outcome in sealer.outcomes]
-        honest = [outcome for outcome in outcomes if outcome.key in honest_keys]
-        return {
-            "loss": _compute_bpb(task, swarm.theta),
-            "time_tokens": round(swarm.end_time * config.batch_size * config.seq_len),
-            "num_parameters": len(swarm.theta),
-            "honest": _count(honest),
-            "honest_last_quarter": _count(outcome for outcome in honest if outcome.progress >= 0.75),
-            "attacking": _count(outcome for outcome in outcomes if outcome.key not in honest_keys),
-        }
+
+def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swarm:
+    inner_steps = task.train_config.inner_steps
+    sealers = emulation.make_sealers(task, task.make_pooling_model(private_text), run.sealers)
+    if sealers:
+        volunteers = _make_guests(run, task, sealers)
+    else:
+        volunteers = emulation.make_members(task.make_workers(run.workers), inner_steps)
+    return Swarm(task.theta0, volunteers, sealers, latency=run.delay * inner_steps)
+
+
+def describe_swarm(task: Task, swarm: Swarm) -> dict[str, Any]:
+    """Return the result of a swarm that has spent its budget."""
+    config = task.train_config
+    return {
+        "loss": _compute_bpb(task, swarm.theta),
+        "time_tokens": round(swarm.end_time * config.batch_size * config.seq_len),
+        "num_parameters": len(swarm.theta),
+    }
 
 
 def _make_guests(run: SwarmRun, task: Task, sealers: list[Sealer]) -> list[Volunteer]:
@@ -211,7 +212,3 @@ def _make_guests(run: SwarmRun, task: Task, sealers: list[Sealer]) -> list[Volun
 
 def _compute_bpb(task: Task, theta: emulation.Floats) -> float:
     return round(nats_to_bits(task.compute_loss(theta)), 4)
-
-
-def _count(outcomes: Iterable[Outcome]) -> dict[str, int]:
-    return dict(Counter(outcome.rejection or "used" for outcome in outcomes))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -26,8 +26,9 @@ from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta, read_signs
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.pooling.aggregator import Aggregator, Submitted
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
 from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.sealer_choice import SealerChoice
 from spikemesh.utils.files.scratch import Blob
 
 FIXED_POINT_EXPONENT = -26
@@ -38,6 +39,9 @@ LATENCY_STEPS = 2.0
 
 ROUND_S = 1000.0
 """The seconds that a round of guests stands for, which decide how fast their keys can become established."""
+
+NEGLIGIBLE_WEIGHT = 1 / 4
+"""An update that a sealer scales down to less than this counts as unused."""
 
 MAX_SLOWDOWN = 4
 """A run that takes this many times as long as its workers need for the budget has stalled."""
@@ -90,12 +94,19 @@ class _Node:
 
 
 class Outcome(NamedTuple):
-    """What has become of one update of the guest `key`, at the fraction `progress` of the budget."""
+    """What has become of the work of the guest `key`, at the fraction `progress` of the budget.
+
+    Attributes:
+        num_tokens: The tokens that it has claimed, or that it could have trained during a pause.
+        fate: "used", "negligible", "paused" or a `Rejection`.
+    """
 
     key: bytes
+    time: float
     progress: float
     num_tokens: int
-    rejection: Rejection | None
+    fate: str
+    credited_tokens: int = 0
 
 
 @dataclass(kw_only=True, eq=False)
@@ -106,6 +117,9 @@ class Sealer(_Node):
         theta: Its merged weights [A].
         round_steps: The length of a round.
         time: When its guests' current round ends.
+        before_closing: If given, is called before each batch closes, and may add to it.
+        paid_keys: If given, the budget counts all work of these keys, used or not, and no other work.
+        seqs: The number of updates of each key. The sealers of a swarm share it.
     """
 
     aggregator: Aggregator
@@ -114,12 +128,15 @@ class Sealer(_Node):
     time: float
     batch: dict[bytes, Submitted] = field(default_factory=dict)
     outcomes: list[Outcome] = field(default_factory=list)
-    _seqs: Counter[bytes] = field(default_factory=Counter)
+    before_closing: Callable[[Sealer], None] | None = None
+    paid_keys: Set[bytes] | None = None
+    seqs: Counter[bytes] = field(default_factory=Counter)
+    _unpaid_tokens: int = 0
 
     def submit(self, key: bytes, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
         """Add an update of the guest `key` to the open batch."""
-        self._seqs[key] += 1
-        update = _make_update(key, self._seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
+        self.seqs[key] += 1
+        update = _make_update(key, self.seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
         self.batch[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
 
     def end_round(self, num_sealers: int, budget_tokens: int) -> Published | None:
@@ -129,27 +146,47 @@ class Sealer(_Node):
         for published in self._take_arrivals(time):
             published.add_to(self.theta)
             self.aggregator.observe(published.update, is_own=published.update.signer == self.key)
+        if self.before_closing is not None:
+            self.before_closing(self)
         batch = list(self.batch.values())
         self.batch.clear()
         if not batch:
             self.aggregator.skip_round()
             return None
 
+        progress = self.num_tokens / budget_tokens
+        max_tokens: float = budget_tokens - self.num_tokens
+        if self.paid_keys is not None and max_tokens > 0:
+            max_tokens = math.inf
         closed = self.aggregator.close_batch(
             batch,
             self.theta,
             num_sealers=num_sealers,
             now_s=ROUND_S * time / self.round_steps,
-            max_tokens=budget_tokens - self.num_tokens,
+            progress=progress,
+            max_tokens=max_tokens,
         )
-        progress = self.num_tokens / budget_tokens
-        for submitted, rejection in zip(batch, closed.rejections, strict=True):
-            self.outcomes.append(Outcome(submitted.update.signer, progress, submitted.num_tokens, rejection))
+        self._add_outcomes(batch, closed, time, progress)
+
+        if self.paid_keys is None:
+            self._unpaid_tokens += sum(entry.num_tokens for entry in closed.entries)
+        else:
+            self._unpaid_tokens += sum(each.num_tokens for each in batch if each.update.signer in self.paid_keys)
         if not closed.entries:
             return None
-        num_tokens = sum(entry.num_tokens for entry in closed.entries)
-        update = _make_update(self.key, 1, weight=WEIGHT_ONE, pool=closed.entries, num_tokens=num_tokens)
+        update = _make_update(self.key, 1, weight=WEIGHT_ONE, pool=closed.entries, num_tokens=self._unpaid_tokens)
+        self._unpaid_tokens = 0
         return Published.decode(time, update, closed.delta, len(self.theta))
+
+    def _add_outcomes(self, batch: Sequence[Submitted], closed: ClosedBatch, time: float, progress: float) -> None:
+        entries = {entry.key: entry for entry in closed.entries}
+        for submitted, rejection in zip(batch, closed.rejections, strict=True):
+            key = submitted.update.signer
+            if rejection is not None:
+                self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, rejection))
+                continue
+            fate = "used" if entries[key].weight * closed.step_length >= NEGLIGIBLE_WEIGHT else "negligible"
+            self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, fate, entries[key].num_tokens))
 
 
 @dataclass(kw_only=True, eq=False)
@@ -172,6 +209,7 @@ class Volunteer(_Node):
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
     delay: float = 0.0
     _delay_meter: DelayMeter = field(default_factory=DelayMeter)
+    _choice: SealerChoice | None = None
     _num_updates: int = 0
     _activity: Counter[bytes] = field(default_factory=Counter)
     _round_starts: tuple[Activity, Activity] = ({}, {})
@@ -217,6 +255,21 @@ class Volunteer(_Node):
         ended = learner.end_round(participation, max_guest_bytes=math.inf if is_guest else None)
         return learner.compute_update(ended), participation.num_workers
 
+    def react(self, outcome: Outcome, sealers: Sequence[Sealer]) -> None:
+        """Change sealers or pause, as a real guest does whose updates are not used."""
+        sealer = self.sealer
+        assert sealer is not None
+        by_key = {each.key: each for each in sealers}
+        if self._choice is None:
+            self._choice = SealerChoice(self.key)
+            for key in sorted(by_key.keys() - {sealer.key}):  # The benchmark has chosen the first sealer.
+                self._choice.leave(key)
+        rejection = outcome.fate if isinstance(outcome.fate, Rejection) else None
+        if pause_rounds := self._choice.add_outcome(sealer.key, rejection, num_sealers=len(sealers)):
+            self.time += pause_rounds * sealer.round_steps
+            sealer.outcomes.append(outcome._replace(num_tokens=pause_rounds * outcome.num_tokens, fate="paused"))
+        self.sealer = by_key[self._choice.rank(by_key)[0]]
+
     def publish(self, result: RoundResult) -> Published:
         """Turn the update of a member into what the others receive."""
         update = _make_update(self.key, 1, weight=result.weight, num_tokens=result.num_tokens)
@@ -237,13 +290,16 @@ def make_sealers(task: Task, model: PoolingModel, count: int) -> list[Sealer]:
     """Create sealers whose rounds take `inner_steps`. Real sealers do not coordinate, so they end at other times."""
     round_steps = task.train_config.inner_steps
     sealers = []
+    seqs = Counter[bytes]()
     for index in range(count):
         rng = np.random.default_rng(index)
         aggregator = Aggregator(model, tensors=task.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
         first_end = round_steps - round_steps * index // count
         key = b"sealer %d" % index
         sealers.append(
-            Sealer(key=key, aggregator=aggregator, theta=task.theta0, round_steps=round_steps, time=first_end)
+            Sealer(
+                key=key, aggregator=aggregator, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs
+            )
         )
     return sealers
 
@@ -286,6 +342,10 @@ class Swarm:
         assert self.newest is not None
         return self.newest.time + self._latency
 
+    @property
+    def outcomes(self) -> list[Outcome]:
+        return [outcome for sealer in self.sealers for outcome in sealer.outcomes]
+
     def run(self, config: TrainConfig) -> None:
         """Train until every volunteer has seen that the budget is spent. Call this again to use a larger budget.
 
@@ -322,8 +382,14 @@ class Swarm:
             sealer = min(self.sealers, key=lambda sealer: sealer.time)
             if sealer.time >= before - EPSILON:
                 return
+            num_earlier = len(sealer.outcomes)
             if pool := sealer.end_round(len(self.sealers), budget_tokens):
                 self._publish(pool)
+            # A volunteer with `on_update` is an attacker, which does not give up.
+            honest = {guest.key: guest for guest in self.volunteers if guest.on_update is None}
+            for outcome in sealer.outcomes[num_earlier:]:
+                if outcome.key in honest:
+                    honest[outcome.key].react(outcome, self.sealers)
 
     def _hand_over(self, volunteer: Volunteer, result: RoundResult) -> None:
         if volunteer.sealer is None:

@@ -5,6 +5,7 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -140,16 +141,20 @@ class TransformerTask(Task):
             return ParameterVector({name: values.grad for name, values in model.named_parameters()})[:]
 
         @torch.no_grad()
-        def compare_losses(before: Vector, after: Vector) -> tuple[np.ndarray, np.ndarray]:
+        def compare_losses(thetas: Sequence[Vector]) -> list[np.ndarray]:
             sample = private_text.draw_sequences(num_sequences, self.train_config.seq_len + 1)
             losses = []
-            for theta in (before, after):
+            for theta in thetas:
                 ParameterVector(model).copy_(theta)
                 losses.append(_compute_losses(model, sample).double().numpy())
-            return losses[0], losses[1]
+            return losses
 
         return PoolingModel(
-            compute_gradient=compute_gradient, compare_losses=compare_losses, lr_multipliers=self.lr_multipliers
+            compute_gradient=compute_gradient,
+            compare_losses=compare_losses,
+            estimate_change=self.train_config.estimate_change,
+            round_tokens=self.train_config.round_tokens,
+            lr_multipliers=self.lr_multipliers,
         )
 
     def compute_loss(self, theta: Floats) -> float:

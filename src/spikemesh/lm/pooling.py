@@ -46,7 +46,9 @@ def build_pooling_model(
     get_screener = cache(partial(_make_screener, preset, draw_sequences, options))
     return PoolingModel(
         compute_gradient=lambda theta: get_screener().compute_gradient(theta),
-        compare_losses=lambda before, after: get_screener().compare_losses(before, after),
+        compare_losses=lambda thetas: get_screener().compare_losses(thetas),
+        estimate_change=preset.train.estimate_change,
+        round_tokens=preset.train.round_tokens,
         lr_multipliers=list_lr_multipliers(preset.model, preset.train),
     )
 

@@ -28,7 +28,7 @@ MATRIX_COPIES = 5
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
 DEVICE_COPIES = 5
-"""A batch loads the weights for a gradient and for two losses, and reads the gradient twice."""
+"""A batch loads the weights for a gradient and for three losses, and reads the gradient."""
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
@@ -140,8 +140,8 @@ def estimate_host_s(num_parameters: int, batch_updates: int, num_sealers: int) -
 
 
 def estimate_device_s(preset: Preset, tokens_per_s: float) -> float:
-    """Estimate a GPU's time for one batch: a gradient, the losses before and after the pool, and the copies."""
+    """Estimate a GPU's time for one batch: a gradient, the three losses of the loss test, and the copies."""
     num_tokens = preset.train.count_screening_sequences(on_cpu=False) * preset.train.seq_len
-    computing_s = (1 + 2 * FORWARD_SHARE) * num_tokens / tokens_per_s
+    computing_s = (1 + 3 * FORWARD_SHARE) * num_tokens / tokens_per_s
     copied_bytes = DEVICE_COPIES * WEIGHT_BYTES * preset.model.layout.num_parameters
     return computing_s + copied_bytes / COPY_BYTES_PER_S

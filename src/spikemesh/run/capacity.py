@@ -35,8 +35,7 @@ from spikemesh.swarm.codec import Selection, max_delta_bytes
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
-from spikemesh.swarm.pooling.outer_step import REMAINDER_BYTES
+from spikemesh.swarm.pooling.limits import SCRATCH_BYTES_PER_PARAMETER, compute_pool_fraction, estimate_delta_bytes
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -54,7 +53,7 @@ LIVE_COPIES = 2
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
 POOLING_COPIES = 2
-"""While a sealer closes a batch of guests' updates, it collects the next batch, and has its old and new remainder."""
+"""While a sealer closes a batch of guests' updates, it collects the next batch."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -132,8 +131,9 @@ class Footprint:
 
     def estimate_pooling_bytes(self, batch_updates: int = MAX_POOL_ENTRIES, num_sealers: int = TYPICAL_SEALERS) -> int:
         """Estimate the peak size of the temporary files with which a sealer pools batches of this many updates."""
-        copy_bytes = REMAINDER_BYTES * self.num_parameters + batch_updates * self.guest_update_bytes
-        return POOLING_COPIES * copy_bytes + self.as_pool(num_sealers).update_bytes
+        vectors_bytes = SCRATCH_BYTES_PER_PARAMETER * self.num_parameters
+        batches_bytes = POOLING_COPIES * batch_updates * self.guest_update_bytes
+        return vectors_bytes + batches_bytes + self.as_pool(num_sealers).update_bytes
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""

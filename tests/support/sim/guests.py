@@ -61,7 +61,9 @@ class QuadraticModel:
         self.pooling = PoolingModel(
             # The methods are looked up at each call, so that a test can replace them.
             compute_gradient=lambda theta: self.compute_gradient(theta),
-            compare_losses=lambda before, after: (self._sample_losses(before), self._sample_losses(after)),
+            compare_losses=lambda thetas: [self._sample_losses(theta) for theta in thetas],
+            estimate_change=lambda _: STEP_SIZE,
+            round_tokens=1,
         )
 
     def compute_loss(self, theta: Vector) -> float:

@@ -49,7 +49,7 @@ def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user() -> None:
             ({"delta": run.model.make_delta(THETA0, 900)}, Rejection.INVALID),
             ({"delta": run.model.make_signs(THETA0, 902), **describe_pool([peer_id(GUEST)])}, Rejection.INVALID),
             ({"delta": run.model.make_signs(THETA0, 903)}, Rejection.COPY),
-            ({"delta": to_signs(0 * THETA0)}, Rejection.EMPTY),
+            ({"delta": to_signs(0 * THETA0)}, Rejection.LOW_REPUTATION),
             ({"signal": -1}, Rejection.LOW_REPUTATION),
             ({"rollback_id": 7}, Rejection.ROLLED_BACK),
         ]

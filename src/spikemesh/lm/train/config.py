@@ -24,6 +24,9 @@ MIN_SCREENING_SEQUENCES = 8
 SCREENING_ROUND_SHARE = 1 / 32
 """A sealer on a GPU screens on this share of a round's tokens, which makes a large model's scores far less noisy."""
 
+CHANGE_PER_STEP = 0.7
+"""A round's steps add up like a random walk whose steps have about this size, relative to the learning rate."""
+
 
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, optimizer options and learning-rate schedule. docs/findings.md explains the defaults."""
@@ -115,6 +118,10 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         2 is a safety margin.
         """
         return 2 * (1 + self.weight_decay) * total_lr
+
+    def estimate_change(self, progress: float) -> float:
+        """Estimate the root-mean-square change of the weights in a member's round, at this fraction of the budget."""
+        return CHANGE_PER_STEP * self.compute_lr(progress, self.learning_rate) * math.sqrt(self.inner_steps)
 
     def compute_lr(self, progress: float, last_lr: float) -> float:
         """Return the learning rate of a worker's next step, in a warmup-stable-decay schedule (Hu et al. 2024).

@@ -6,7 +6,7 @@ Shape letters: A is the number of trainable parameters, S the number of sequence
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
 import numpy as np
@@ -63,16 +63,16 @@ class Screener:
         finally:
             model.zero_grad()
 
-    def compare_losses(self, before: Vector, after: Vector) -> tuple[Losses, Losses]:
-        """Return the losses [S] of two weights [A] on the same sample. The mean of each is in nats per byte."""
+    def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
+        """Return the losses [S] of several weights [A] on the same sample. The mean of each is in nats per byte."""
         sample = self._draw_sample()
         bytes_per_sequence = self._config.tokenizer.count_bytes(sample[:, 1:]) / len(sample)
         losses = []
-        for theta in (before, after):
+        for theta in thetas:
             model = self._load(theta)
             nats = self._accumulator.run_within_memory(model, partial(_compute_nats, model, sample))
             losses.append(nats / bytes_per_sequence)
-        return losses[0], losses[1]
+        return losses
 
     def _load(self, theta: Vector) -> SpikingLM:
         with explain_out_of_memory():

@@ -99,14 +99,6 @@ REASONS = {
     ),
     "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
     "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
-    "empty": Reason(
-        "it changes almost nothing, compared with the other guests' updates",
-        "This machine may be too slow for this run. Check its speed with `spikemesh doctor`.",
-    ),
-    "oversized": Reason(
-        "it is many times as large as the other guests' updates",
-        "That can happen once after an outage. If it repeats, check this machine with `spikemesh doctor`.",
-    ),
     "copy": Reason(
         "it repeats an update that the run already has",
         "If this goes on, check that no other node trains on the same text with the same seed.",
@@ -125,7 +117,8 @@ REASONS = {
         "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",
     ),
     "withheld": Reason(
-        "the sealer could not check or publish the pool that it was in", "If this goes on, tell the run's admin."
+        "the sealer could not publish its pool, or even a tiny part of that pool raised the loss sharply",
+        "If this goes on, tell the run's admin.",
     ),
     "lost": Reason(
         "a sealer has taken it, but no pool with it has arrived",

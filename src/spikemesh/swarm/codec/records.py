@@ -42,7 +42,7 @@ DOMAIN = b"spikemesh/4 record\0"
 
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
-MAX_RECORD_BYTES = 30 << 10
+MAX_RECORD_BYTES = 35 << 10
 """Upper bound on the size of an encoded record. Only a pool can have more than 2,730 bytes."""
 
 MAX_ENTRY_NAME_BYTES = 32
@@ -248,6 +248,10 @@ def _find_pool_problems(body: Update) -> Iterator[str]:
         yield from check_range("size of a guest's name", len(entry.name.encode()), 0, MAX_ENTRY_NAME_BYTES)
         if not math.isfinite(entry.reputation):
             yield f"a guest's reputation must be finite, got {entry.reputation}"
+        if not 0 <= entry.size <= MAX_COUNTER:
+            yield f"a guest's size must be from 0 to {MAX_COUNTER}, got {entry.size}"
+        if not 0 <= entry.weight <= 1:
+            yield f"a guest's weight must be from 0 to 1, got {entry.weight}"
 
 
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:

@@ -142,10 +142,12 @@ class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forb
         round: The round that produced that update.
         num_updates: How many of the guest's updates the pool contains. If it is 0, the entry only reports that the
             guest is no longer established.
-        num_tokens: The number of tokens in those updates.
+        num_tokens: The number of tokens that those updates count for, which may be fewer than they claim.
         name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
         reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
         is_established: Whether the guest has earned enough reputation to be free of the limits on new keys.
+        size: The norm of the update, over that which a member's round is expected to have at the same learning rate.
+        weight: The factor from 0 to 1 by which the sealer has scaled the update down.
     """
 
     key: bytes
@@ -156,6 +158,8 @@ class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forb
     name: str = ""
     reputation: float = 0.0
     is_established: bool = False
+    size: float = 1.0
+    weight: float = 1.0
 
 
 @lru_cache(maxsize=256)

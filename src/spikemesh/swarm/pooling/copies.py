@@ -1,22 +1,23 @@
 """Recognize an update that repeats an earlier one, even if it was rescaled, thinned out or slightly perturbed.
 
-A delta's *fingerprint* holds its signs at a secret sample of the coordinates. An update is a copy if nearly all of its
-sampled values have the same sign in one earlier delta. That delta may have further values.
+A delta's *fingerprint* holds its values at a secret sample of the coordinates. An update is a copy if nearly all of
+those have the same sign in one earlier delta. Updates that are less alike than that share their weight instead.
+
+Shape letters: A is the number of trainable parameters, and K the number of sampled coordinates.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import chain
+from typing import NamedTuple
 
 import numpy as np
 
+from spikemesh.swarm.pooling.vectors import Floats
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks
-
-Fingerprint = int
-"""A set of bits. Each sampled coordinate has one bit for a positive value, and one for a negative value."""
 
 SAMPLED_COORDINATES = 8192
 """Even the sparsest update has about 512 values in the sample."""
@@ -29,7 +30,17 @@ MIN_SHARED_SIGNS = 0.9
 """The fraction of an update's sampled values that a copy shares with its source."""
 
 NUM_REMEMBERED = 1024
-"""The number of remembered updates that were used. As many unused ones are remembered separately."""
+"""The number of remembered updates. Only used ones count, so that a flood of noise cannot clear the way for replays."""
+
+INDEPENDENT_COSINE = 0.1
+"""Updates that were trained on different text have at most about this cosine, except in a run's first rounds."""
+
+
+class Fingerprint(NamedTuple):
+    """The sampled values [K] of a delta, and a set of bits with one bit for each coordinate and sign."""
+
+    values: Floats
+    signs: int
 
 
 class CopyDetector:
@@ -44,23 +55,40 @@ class CopyDetector:
         sizes = [span.stop - span.start for span in self._spans]
         share = min(1.0, SAMPLED_COORDINATES / sum(sizes))
         self._samples = [rng.choice(size, math.ceil(share * size), replace=False) for size in sizes]
-        self._used: deque[Fingerprint] = deque(maxlen=NUM_REMEMBERED)
-        self._unused: deque[Fingerprint] = deque(maxlen=NUM_REMEMBERED)
+        self._remembered: deque[int] = deque(maxlen=NUM_REMEMBERED)
 
     def take_fingerprint(self, delta: Vector) -> Fingerprint:
         """Return the fingerprint of the changes [A]."""
         values = np.concatenate([delta[span][sample] for span, sample in zip(self._spans, self._samples, strict=True)])
         bits = np.concatenate([values > 0, values < 0])
-        return int.from_bytes(np.packbits(bits).tobytes())
+        return Fingerprint(values, int.from_bytes(np.packbits(bits).tobytes()))
 
-    def remember(self, fingerprint: Fingerprint, *, is_used: bool) -> None:
-        """Remember a delta. Unused ones do not displace used ones, so that a flood cannot clear the way for replays."""
-        (self._used if is_used else self._unused).append(fingerprint)
+    def remember(self, fingerprint: Fingerprint) -> None:
+        self._remembered.append(fingerprint.signs)
 
     def is_copy(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> bool:
         """Return whether `fingerprint` repeats a remembered delta, or one of the `others`."""
-        num_values = fingerprint.bit_count()
+        num_values = fingerprint.signs.bit_count()
         if num_values < MIN_SAMPLED_VALUES:
             return False
         limit = MIN_SHARED_SIGNS * num_values
-        return any((fingerprint & source).bit_count() >= limit for source in chain(others, self._used, self._unused))
+        sources = chain((other.signs for other in others), self._remembered)
+        return any((fingerprint.signs & source).bit_count() >= limit for source in sources)
+
+
+def count_lookalikes(fingerprints: Sequence[Fingerprint]) -> list[float]:
+    """Return how many of the updates resemble each one, including itself (as in FoolsGold, Fung et al. 2020).
+
+    Another update counts by how far their cosine exceeds what is usual in this batch. Keys that disguise one source
+    with noise can thus be given the weight of about one key.
+    """
+    if len(fingerprints) == 1:
+        return [1.0]
+    values = np.stack([fingerprint.values for fingerprint in fingerprints])
+    norms = np.linalg.norm(values, axis=1, keepdims=True)
+    directions = values / np.where(norms > 0, norms, 1)
+    cosines = directions @ directions.T
+    is_pair = ~np.eye(len(fingerprints), dtype=bool)
+    usual = max(INDEPENDENT_COSINE, float(np.median(cosines[is_pair])))
+    excess = np.maximum(cosines - usual, 0) * is_pair
+    return [1 + float(total) for total in excess.sum(axis=1)]

@@ -23,6 +23,9 @@ MIN_ROUND_S = 2.0
 MAX_NEW_KEYS = 64
 """The most keys in one batch that are not established."""
 
+SCRATCH_BYTES_PER_PARAMETER = 8 * 4
+"""A sealer keeps up to eight float32 vectors on disk: its gradient, its remainder, and two for each of three trials."""
+
 CLOSING_SHARE = 0.5
 """The largest share of its time that a sealer spends on closing batches. A slower sealer has longer rounds."""
 

@@ -13,6 +13,8 @@ import numpy.typing as npt
 
 from spikemesh.utils.coordinates import LrMultiplier, Vector
 
+Losses = npt.NDArray[np.float64]
+
 
 @dataclass(frozen=True, kw_only=True)
 class PoolingModel:
@@ -23,10 +25,15 @@ class PoolingModel:
 
     Attributes:
         compute_gradient: Returns the gradient [A] of the loss at the given weights [A].
-        compare_losses: Takes the weights [A] before and after a pool, and returns the losses [S] of each on one sample.
+        compare_losses: Takes several weights [A], and returns the losses [S] of each on one sample.
+        estimate_change: Takes the spent fraction of the budget, and returns the root mean square of the changes that
+            a member's round makes at that point of the schedule, divided by the `lr_multipliers`.
+        round_tokens: The number of tokens in such a round.
         lr_multipliers: The relative learning rates. A guest's update holds its changes divided by them.
     """
 
     compute_gradient: Callable[[Vector], Vector]
-    compare_losses: Callable[[Vector, Vector], tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]]
+    compare_losses: Callable[[Sequence[Vector]], Sequence[Losses]]
+    estimate_change: Callable[[float], float]
+    round_tokens: int
     lr_multipliers: Sequence[LrMultiplier] = ()

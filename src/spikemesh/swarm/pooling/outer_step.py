@@ -9,7 +9,7 @@ together is small beside them. Orthogonalizing gives all directions the same siz
 arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
 `diloco.outer.step`), and more of it here gained nothing. Decision 079 has the experiments.
 
-All vectors here are *relative*: each value is divided by its learning-rate multiplier, as in a guest's update.
+Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
 
 Shape letters: A is the number of trainable parameters, and R and C are the rows and columns of a matrix.
 """
@@ -20,15 +20,14 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, WeightsWithDelta, compress, encode_tiles, open_delta
+from spikemesh.swarm.pooling.vectors import Floats, ScratchVector, TimesLr
 from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, divide_by_lr, iter_tiles, multiply_by_lr
-from spikemesh.utils.files.scratch import Blob, Scratch
-
-Floats = npt.NDArray[np.float32]
+from spikemesh.utils.files.scratch import Blob
 
 MAX_OUTER_LR = 4.0
 """The outer learning rate of 64 workers, the largest swarm whose loss has been measured."""
@@ -45,9 +44,6 @@ MIN_MATRIX_SIDE = 16
 
 DAMPING = 1e-3
 """Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
-
-REMAINDER_BYTES = 4
-"""The size of a remainder, per parameter. A sealer has two of them while it closes a batch."""
 
 
 def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
@@ -78,22 +74,22 @@ def orthogonalize(matrix: Floats) -> Floats:
     return result * (norm / np.linalg.norm(result))
 
 
-class ScratchVector:
-    """A float32 vector [A] whose slices can be read once they are assigned. A large one is in a temporary file."""
+class Pool(NamedTuple):
+    """The result of an outer step.
 
-    dtype = np.dtype(np.float32)
+    Attributes:
+        delta: The encoded delta of the pool.
+        change: The change [A] of the weights that `delta` encodes.
+        step: The change [A] of the weights that this batch causes in the end, through this pool and later ones.
+        remainder: The next remainder [A].
+        length: The factor by which the step and the earlier remainder were multiplied.
+    """
 
-    def __init__(self, num_coordinates: int, folder: Path | None) -> None:
-        self.shape = (num_coordinates,)
-        self._scratch = Scratch(self.dtype.itemsize * num_coordinates, folder)
-
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.shape[0])
-        data = self._scratch.read(self.dtype.itemsize * start, self.dtype.itemsize * (stop - start))
-        return np.frombuffer(data, np.float32).copy()
-
-    def __setitem__(self, span: slice, values: Floats, /) -> None:
-        self._scratch.write(self.dtype.itemsize * span.start, values.data)
+    delta: Blob
+    change: Vector
+    step: Vector
+    remainder: Vector
+    length: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,32 +112,47 @@ class OuterStep:
         return sum(spec.num_coordinates for spec in self.tensors)
 
     def compute_pool(
-        self, mean: Vector, previous: Vector | None, *, num_workers: float, fraction: float, delay: float = 0.0
-    ) -> tuple[Blob, Vector]:
-        """Return the encoded delta of a pool, and the next remainder [A].
+        self,
+        total: Vector,
+        length: float = 1.0,
+        *,
+        previous: Vector | None,
+        num_workers: float,
+        fraction: float,
+        delay: float = 0.0,
+    ) -> Pool:
+        """Take an outer step, and compress it.
 
         Args:
-            mean: The sum [A] of this sealer's updates, divided by `num_workers`.
+            total: The sum [A] of this sealer's updates.
+            length: Multiplies the step and `previous`.
             previous: The remainder [A] after the last pool, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.
             fraction: The fraction of the coordinates that the pool changes.
             delay: See `compute_outer_lr`.
         """
-        remainder = ScratchVector(self.num_coordinates, self.scratch_folder)
-        for span in iter_tiles(self.num_coordinates):
-            remainder[span] = mean[span]  # Whole tiles are the cheapest to add up. The next loop replaces them.
+        size = self.num_coordinates
+        step = ScratchVector(size, self.scratch_folder)
+        for span in iter_tiles(size):  # Whole tiles are the cheapest to add up. The next loop replaces them.
+            step[span] = np.float32(length / num_workers) * total[span]
 
+        remainder = ScratchVector(size, self.scratch_folder)
         matrix_lr = compute_outer_lr(num_workers, delay)
         plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late pools did harm.
         for span, matrix_shape in self._iter_parts():
             if matrix_shape is None:
-                step = np.float32(plain_lr) * remainder[span]
+                values = np.float32(plain_lr) * step[span]
             else:
-                step = np.float32(matrix_lr) * orthogonalize(remainder[span].reshape(matrix_shape)).ravel()
-            remainder[span] = step if previous is None else previous[span] + step
+                values = np.float32(matrix_lr) * orthogonalize(step[span].reshape(matrix_shape)).ravel()
+            step[span] = values
+            if previous is not None:
+                values += np.float32(length) * previous[span]
+            remainder[span] = values
 
-        tiles = self._extract_tiles(remainder, fraction)
-        return encode_tiles(tiles, self.num_coordinates, self.scratch_folder), remainder
+        delta = encode_tiles(self._extract_tiles(remainder, fraction), size, self.scratch_folder)
+        zeros = np.broadcast_to(np.float32(0), size)
+        change = WeightsWithDelta(zeros, open_delta(delta, num_coordinates=size), self.fixed_point_exponent)
+        return Pool(delta, change, TimesLr(step, self.lr_multipliers), remainder, length)
 
     def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
         """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""
@@ -171,24 +182,3 @@ class OuterStep:
             changes[sent.indices] -= sent.dequantize(self.fixed_point_exponent)
             remainder[span] = divide_by_lr(changes, span, self.lr_multipliers)
             yield sent
-
-
-@dataclass(frozen=True)
-class WeightedSum:
-    """The `Vector` [A] that is the sum of the `vectors` [A], each times its factor. Slices are computed when read."""
-
-    vectors: Sequence[Vector]
-    factors: Sequence[float]
-
-    dtype = np.dtype(np.float32)
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return self.vectors[0].shape
-
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.shape[0])
-        total = np.zeros(stop - start, np.float32)
-        for vector, factor in zip(self.vectors, self.factors, strict=True):
-            total += np.float32(factor) * vector[span]
-        return total

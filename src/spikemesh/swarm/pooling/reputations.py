@@ -1,54 +1,38 @@
-"""Judge each key by a moving average of its scores, its *reputation*, and limit what new keys can do.
+"""Judge each key by a moving average of its scores, its *reputation*, in comparison with its peers.
 
-Keys are free, so every key starts as *new*. A key becomes *established* through good scores, and only so many keys do
-per hour. See docs/design/pooling.md for the reason for each rule.
+Keys are free, so every key starts as *new*, and becomes *established* through good scores. See docs/design/pooling.md.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
-import msgspec
+from msgspec.structs import replace
 
 from spikemesh.swarm.codec.records import MAX_ENTRY_NAME_BYTES
 from spikemesh.swarm.crdt import PoolEntry, Update
+from spikemesh.swarm.pooling.peers import find_typical
 from spikemesh.swarm.pooling.screening import MAX_SCORE
 
-REPUTATION_RATE = 1 / 4
-"""The weight of the latest score in a reputation, which starts at 0."""
+REPUTATION_RATE = 1 / 3
+"""The weight of the latest score in a reputation, which starts at the first score."""
 
-MIN_REPUTATION = 0.5
-"""Below this, a new key is not used. For noise, a reputation has the standard deviation 0.38."""
+MIN_TRUST = 1 / 4
+"""A key with less trust is not used, and is no longer established."""
 
-MAX_GAP_TO_PEERS = 2.0
-MIN_ESTABLISHED_REPUTATION = -1.0
-"""All honest scores fall as the model improves, so an established key may fall below `MIN_REPUTATION` with its peers.
+MIN_TRUST_RANGE = 5.0
+"""Trust reaches 0 at least this far below the typical reputation. On a plateau, smaller differences are chance."""
 
-It must stay within that gap of them, and above that minimum. Its peers are the established keys among the active
-workers. Other keys do not count, because a guest who has left keeps an outdated reputation.
-"""
-
-PROMOTION_REPUTATION = 1.5
-"""From this reputation on, a key can become established. That takes at least three scores."""
+PROMOTION_UPDATES = 3
+PROMOTION_REPUTATION = 3.0
+"""A key is established after that many trusted updates in a row, if it has this reputation or the typical one."""
 
 PROMOTIONS_PER_HOUR = 60
 MAX_PROMOTION_BURST = 64
-
-MIN_ESTABLISHED_KEYS = 8
-NEW_PER_ESTABLISHED_UPDATE = 1 / 4
-MAX_SAVED_ROOM = 2.0
-"""Once that many keys are established, each of their updates makes room for this fraction of a new key's update.
-
-Room that a batch does not use is saved for later batches, up to that many updates.
-"""
-
-WITHHELD_PENALTY = 16
-"""After a withheld pool with new keys in it, new keys lose the room that this many such pools would make."""
-
-SHARED_RATE = 1 / 16
-MIN_SHARED_REPUTATION = 0.6
-"""All new keys also share one reputation, with this rate. None of them is used while it is below this minimum."""
+"""A good score does not prove a round of work, so a sealer establishes keys only at this rate."""
 
 MAX_KEYS = 8192
 """A sealer knows this many established keys, and as many new ones. It forgets those that were silent the longest."""
@@ -59,26 +43,23 @@ class Reputations:
     """What a sealer knows about its guests' keys.
 
     Attributes:
-        guests: The latest entry of each key, without updates or tokens. The most recently seen key comes last.
-        used_elsewhere: For each key, the other sealers that have used an update of it. One update of the key is dropped
-            here for each of them.
+        guests: The latest entry of each key. The most recently seen key comes last.
+        streaks: For each new key, the number of its trusted updates in a row.
         demoted: The keys that have lost their status here, and that no pool has reported yet.
-        shared_reputation: The moving average of the scores of all new keys.
-        room: How many updates of new keys may be used, once enough keys are established (a token bucket).
-        promotions: How many keys may become established at the time `promotions_s` (another token bucket).
+        typical: The typical reputation of the peers.
+        promotions: How many keys may become established at the time `promotions_s` (a token bucket).
     """
 
     guests: dict[bytes, PoolEntry] = field(default_factory=dict)
-    used_elsewhere: dict[bytes, frozenset[bytes]] = field(default_factory=dict)
+    streaks: dict[bytes, int] = field(default_factory=dict)
     demoted: set[bytes] = field(default_factory=set)
-    shared_reputation: float = MIN_SHARED_REPUTATION
-    room: float = 0.0
+    typical: float = MAX_SCORE
     promotions: float = MAX_PROMOTION_BURST
-    promotions_s: float | None = None
+    promotions_s: float = -math.inf
 
     def copy(self) -> Reputations:
-        return replace(
-            self, guests=dict(self.guests), used_elsewhere=dict(self.used_elsewhere), demoted=set(self.demoted)
+        return dataclasses.replace(
+            self, guests=dict(self.guests), streaks=dict(self.streaks), demoted=set(self.demoted)
         )
 
     def get(self, key: bytes) -> PoolEntry:
@@ -90,92 +71,73 @@ class Reputations:
         guest = self.get(key)
         return not guest.is_established, -guest.reputation
 
-    def adopt(self, entries: Sequence[PoolEntry], sealer: bytes, *, is_own: bool) -> None:
+    def get_established(self, keys: Iterable[bytes]) -> list[PoolEntry]:
+        return [guest for guest in map(self.get, keys) if guest.is_established]
+
+    def adopt(self, entries: Sequence[PoolEntry]) -> None:
         """Take over what a pool says about its guests, unless this sealer has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
-                reputation = max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))
-                self._store(msgspec.structs.replace(entry, num_updates=0, num_tokens=0, reputation=reputation))
-                if is_own:  # The sealer is reading its history after a restart, and had dropped those updates before.
-                    self.used_elsewhere.pop(entry.key, None)
-            if entry.num_updates and not is_own:
-                self.used_elsewhere[entry.key] = self.used_elsewhere.get(entry.key, frozenset()) | {sealer}
+                self._store(replace(entry, reputation=max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))))
         self.forget_oldest()
 
-    def offset_use_elsewhere(self, key: bytes) -> bool:
-        """Return whether an update of `key` must be dropped, to make up for one that another sealer has used."""
-        sealers = self.used_elsewhere.get(key)
-        if not sealers:
-            return False
-        self.used_elsewhere[key] = sealers - {min(sealers)}
-        return True
-
-    def add_score(self, update: Update, score: float) -> None:
-        """Move the reputation of the update's signer toward `score`."""
+    def add_score(self, update: Update, score: float, *, size: float, num_tokens: int) -> None:
+        """Make `update` the latest one of its signer, and move that key's reputation toward `score`."""
         guest = self.get(update.signer)
-        reputation = guest.reputation + REPUTATION_RATE * (score - guest.reputation)
-        if not guest.is_established:
-            self.shared_reputation += SHARED_RATE * (score - self.shared_reputation)
+        rate = REPUTATION_RATE if guest.key in self.guests else 1.0
         self._store(
             PoolEntry(
                 key=guest.key,
                 seq=max(guest.seq, update.seq),
                 round=update.round,
-                num_updates=0,
-                num_tokens=0,
+                num_updates=1,
+                num_tokens=num_tokens,
                 name=update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore"),
-                reputation=reputation,
+                reputation=guest.reputation + rate * (score - guest.reputation),
                 is_established=guest.is_established,
+                size=size,
             )
         )
 
-    def demote(self, keys: Iterable[bytes], active_workers: Iterable[bytes]) -> None:
-        """Take the status from those of a batch's `keys` whose reputation is too low. Add their scores first."""
-        threshold = self._compute_demotion_threshold(active_workers)
-        for guest in map(self.get, keys):
-            if guest.is_established and guest.reputation < threshold:
-                self.demoted.add(guest.key)
-                self._store(msgspec.structs.replace(guest, is_established=False))
+    def compare_with(self, active_keys: Iterable[bytes]) -> None:
+        """Take the typical reputation from the established ones among the `active_keys`.
 
-    def _compute_demotion_threshold(self, active_workers: Iterable[bytes]) -> float:
-        ascending = sorted(guest.reputation for guest in map(self.get, active_workers) if guest.is_established)
-        if not ascending:
-            return MIN_ESTABLISHED_REPUTATION
-        # A third of the peers reach this reputation, so attackers can lower it only if they are the other two thirds.
-        peers_reputation = ascending[2 * len(ascending) // 3]
-        return max(MIN_ESTABLISHED_REPUTATION, min(peers_reputation - MAX_GAP_TO_PEERS, MIN_REPUTATION))
+        Without any, it stays as it was. New keys must not set it, or a flood of noise would pass for a plateau.
+        """
+        if peers := self.get_established(active_keys):
+            typical = find_typical((peer.reputation for peer in peers), expected=MAX_SCORE)
+            self.typical = max(typical, 0.0)  # Not even a majority may go uphill.
+
+    def compute_trust(self, key: bytes) -> float:
+        """Return 1 for the typical reputation or a better one. It falls linearly, to 0 for the reputation of noise."""
+        shortfall = max(0.0, self.typical - self.get(key).reputation)
+        return 1 - shortfall / max(self.typical, MIN_TRUST_RANGE)
 
     def promote(self, keys: Iterable[bytes], now_s: float) -> None:
-        """Establish those of the `keys` whose reputation suffices, the best first, as far as the hourly rate allows."""
-        elapsed_s = 0.0 if self.promotions_s is None else max(0.0, now_s - self.promotions_s)
-        self.promotions = min(self.promotions + elapsed_s * PROMOTIONS_PER_HOUR / 3600, MAX_PROMOTION_BURST)
+        """Count a trusted update of each of the `keys`, and establish those that have earned it, in this order."""
+        elapsed_hours = (now_s - self.promotions_s) / 3600
+        self.promotions = min(self.promotions + elapsed_hours * PROMOTIONS_PER_HOUR, MAX_PROMOTION_BURST)
         self.promotions_s = now_s
-        for guest in map(self.get, sorted(dict.fromkeys(keys), key=self.rank)):
-            if not guest.is_established and guest.reputation >= PROMOTION_REPUTATION and self.promotions >= 1:
+        min_reputation = min(PROMOTION_REPUTATION, self.typical)
+        for guest in map(self.get, keys):
+            if guest.is_established:
+                continue
+            streak = self.streaks.pop(guest.key, 0) + 1
+            if streak >= PROMOTION_UPDATES and guest.reputation >= min_reputation and self.promotions >= 1:
                 self.promotions -= 1
                 self.demoted.discard(guest.key)
-                self._store(msgspec.structs.replace(guest, is_established=True))
+                self._store(replace(guest, is_established=True))
+            else:
+                self.streaks[guest.key] = streak
 
-    def is_reputable(self, key: bytes) -> bool:
-        """Return whether the updates of `key` are worth using, if there is room for them."""
+    def demote(self, key: bytes, *, is_harmful: bool = False) -> None:
+        """Make `key` new again. A harmful key also loses its reputation, which its scores do not justify."""
         guest = self.get(key)
-        return guest.is_established or guest.reputation >= MIN_REPUTATION
-
-    def take_room(self, num_established_updates: int, num_new_updates: int) -> int:
-        """Return how many of a batch's updates of new keys may be used, and charge those to the new keys' share."""
-        self.room = min(self.room, MAX_SAVED_ROOM) + NEW_PER_ESTABLISHED_UPDATE * num_established_updates
-        if self.shared_reputation < MIN_SHARED_REPUTATION:
-            return 0
-        if sum(guest.is_established for guest in self.guests.values()) < MIN_ESTABLISHED_KEYS:
-            # Only a penalty limits new keys now. Honest ones escape it by becoming established.
-            return num_new_updates if self.room >= 0 else 0
-        num_used = max(0, min(num_new_updates, int(self.room)))
-        self.room -= num_used
-        return num_used
-
-    def penalize_new_keys(self, num_updates: int) -> None:
-        """Keep new keys out for a while, because a pool of `num_updates` with some of theirs has been withheld."""
-        self.room = min(self.room, 0) - WITHHELD_PENALTY * NEW_PER_ESTABLISHED_UPDATE * num_updates
+        self.streaks.pop(key, None)
+        if guest.is_established:
+            self.demoted.add(key)
+        reputation = -MAX_SCORE if is_harmful else guest.reputation
+        self._store(replace(guest, is_established=False, reputation=reputation))
 
     def forget_oldest(self) -> None:
         """Bound the tables. New keys displace only new keys, so that a flood costs nobody their status."""
@@ -185,7 +147,7 @@ class Reputations:
             keys = [key for key, guest in self.guests.items() if guest.is_established == is_established]
             for key in keys[:-MAX_KEYS]:
                 del self.guests[key]
-                self.used_elsewhere.pop(key, None)
+                self.streaks.pop(key, None)
                 self.demoted.discard(key)
 
     def _store(self, guest: PoolEntry) -> None:

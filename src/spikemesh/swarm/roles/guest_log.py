@@ -21,8 +21,6 @@ FAULTS = frozenset(
     {
         Rejection.BANNED,
         Rejection.INVALID,
-        Rejection.EMPTY,
-        Rejection.OVERSIZED,
         Rejection.COPY,
         Rejection.LOW_REPUTATION,
         Rejection.HARMFUL,

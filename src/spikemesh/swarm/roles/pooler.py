@@ -37,6 +37,9 @@ OUTAGE_RETRY_S = 60.0
 
 MAX_BAN_COMMANDS = 3
 
+MIN_QUIET_STEP_LENGTH = 1 / 4
+"""A sealer warns if it had to shorten a step further than this. Honest training needs this much at times."""
+
 MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 """What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
 
@@ -213,6 +216,8 @@ class Pooler:
                 return False
         else:
             rejections = closed.rejections
+            if closed.step_length < MIN_QUIET_STEP_LENGTH:
+                context.events.emit(_describe_short_step(closed.step_length))
             if closed.entries:
                 has_published = await context.admission.change(self._publish, closed, replica.records)
                 if not has_published:
@@ -315,14 +320,15 @@ class _Screening:
 
     def close(self, batch: Sequence[QueuedUpdate], replica: Replica, now_s: float) -> ClosedBatch:
         records = replica.records
-        budget_tokens = records.budget_tokens
+        budget_tokens = records.budget_tokens or math.inf
         max_claim = get_max_update_tokens(records)
         return self.aggregator.close_batch(
             [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in batch],
             self._ledger.materialize(replica.accumulator),
             num_sealers=max(1, len(records.roster.sealers)),
             now_s=now_s,
-            max_tokens=None if budget_tokens is None else budget_tokens - records.num_tokens,
+            progress=records.num_tokens / budget_tokens,
+            max_tokens=budget_tokens - records.num_tokens,
         )
 
 
@@ -333,6 +339,15 @@ def _describe_harm(keys: Sequence[str]) -> Notice:
     text = f"left the updates of these guests out of a pool, because they raised its loss: {names}"
     hint = f"They have lost their standing. If this repeats, the admin can ban them, as in {commands}."
     return Notice.warning(Code.HARMFUL_GUESTS, text, hint=hint, key=keys[0], keys=keys)
+
+
+def _describe_short_step(length: float) -> Notice:
+    text = f"took only {length:.0%} of the guests' step, because a longer one raised the loss sharply"
+    hint = (
+        "No update stood out from the others. If this repeats, the learning rate may be too high, this sealer's text "
+        "(--eval-data) may not resemble the dataset, or all of its guests are hostile (`spikemesh admin members`)."
+    )
+    return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)
 
 
 def _derive_secret(context: NodeContext, purpose: bytes) -> bytes:

@@ -1,0 +1,227 @@
+"""The attackers of the benchmark `public_run`.
+
+All of them first train honestly, until their keys are established. From then on, they also claim ten times the tokens
+of an honest guest. They see every honest update and the sealer's weights at once, which real attackers cannot.
+
+Shape letters: A is the number of trainable parameters. All changes are divided by their learning-rate multipliers.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+
+import numpy as np
+
+from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer, make_key
+from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs
+from spikemesh.swarm.codec.signs import GROUP_SIZE
+
+HONEST_ROUNDS = 4
+CLAIM_RATIO = 10
+JUNK_BYTES = 1 << 18
+
+SCALE = 10.0
+"""Harmful updates are this many times as large as honest ones, so that they get the largest norm that is allowed."""
+
+
+class Attack:
+    """Adds `num_keys` attackers to a swarm of honest guests. The first line of a subclass's docstring is reported.
+
+    Attributes:
+        keeps_training: Whether the attackers still train after their honest rounds.
+        sent: The last three updates [A] of each honest guest, by its number.
+        trained: What each attacker has trained in its last round [A].
+        model: Computes gradients on the public text.
+    """
+
+    keeps_training = False
+
+    def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
+        self.task = task
+        self.swarm = swarm
+        self.rng = np.random.default_rng(0)
+        self.model = task.make_pooling_model(task.corpus.train_text)
+        self.sent: dict[int, deque[Floats]] = defaultdict(lambda: deque(maxlen=3))
+        self.trained: dict[int, Floats] = {}
+        self._num_honest = len(swarm.volunteers)
+        self.attackers = [self._make_attacker(index) for index in range(num_keys)]
+        swarm.volunteers = [*swarm.volunteers, *self.attackers]
+        for sealer in swarm.sealers:
+            sealer.before_closing = self._attack
+
+    def prepare(self, sealer: Sealer) -> None:
+        """Do the work that all attackers of one batch share."""
+
+    def forge(self, index: int) -> Floats:
+        """Return the changes [A] that the attacker with this number submits now."""
+        raise NotImplementedError
+
+    def get_honest(self, index: int, age: int = 0) -> Floats:
+        """Return an update [A] of the guest whom this attacker follows, `age` rounds before its latest."""
+        return self.sent[index % self._num_honest][-1 - age]
+
+    def draw_signs(self, flip_probability: float = 0.5) -> Floats:
+        is_flipped = self.rng.random(len(self.swarm.theta)) < flip_probability
+        return np.where(is_flipped, np.float32(-1), np.float32(1))
+
+    def _make_attacker(self, index: int) -> Volunteer:
+        number = self._num_honest + index
+        return Volunteer(
+            key=make_key(number),
+            worker=self.task.make_worker(self.task.corpus.train_text, number),
+            sealer=self.swarm.sealers[number % len(self.swarm.sealers)],
+            on_update=self._on_update,
+        )
+
+    def _on_update(self, attacker: Volunteer, result: RoundResult) -> None:
+        index = self.attackers.index(attacker)
+        self.trained[index] = read_signs(result.delta, num_coordinates=len(self.swarm.theta))[:]
+        attacker.sealer.submit(attacker.key, result.delta, result.num_tokens, attacker.delay)
+
+    def _attack(self, sealer: Sealer) -> None:
+        for key, submitted in sealer.batch.items():
+            if int.from_bytes(key) < self._num_honest:
+                self.sent[int.from_bytes(key)].append(submitted.delta[:])
+        if sealer.time <= (HONEST_ROUNDS + 1) * sealer.round_steps:  # Its time is the end of the next round.
+            return
+        self.prepare(sealer)
+        for index, attacker in enumerate(self.attackers):
+            if attacker.sealer is not sealer:
+                continue
+            if not self.keeps_training:
+                attacker.stop_time = 0.0
+            if sealer.batch.pop(attacker.key, None):  # The forged update replaces the trained one.
+                sealer.seqs[attacker.key] -= 1
+            values = self.forge(index)
+            delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
+            sealer.submit(attacker.key, delta, CLAIM_RATIO * self.task.train_config.round_tokens)
+
+
+class Noise(Attack):
+    """Send an honest update with random signs, times 10."""
+
+    def forge(self, index: int) -> Floats:
+        return SCALE * self.get_honest(index) * self.draw_signs()
+
+
+class Reversed(Attack):
+    """Send an honest update times -10."""
+
+    def forge(self, index: int) -> Floats:
+        return -SCALE * self.get_honest(index)
+
+
+class Scaled(Attack):
+    """Train honestly, and send the updates times 10."""
+
+    keeps_training = True
+
+    def forge(self, index: int) -> Floats:
+        return SCALE * self.trained[index]
+
+
+class Shrunk(Attack):
+    """Train honestly, and send the updates divided by 100, to have the honest ones clipped."""
+
+    keeps_training = True
+
+    def forge(self, index: int) -> Floats:
+        return self.trained[index] / 100
+
+
+class Junk(Attack):
+    """Train on text whose bytes are shuffled."""
+
+    keeps_training = True
+
+    def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
+        super().__init__(task, swarm, num_keys)
+        values = np.frombuffer(bytes(task.corpus.train_text[:JUNK_BYTES]), np.uint8)
+        text = ConcatenatedText([self.rng.permutation(values).tobytes()])
+        self._junk_workers = {index: task.make_worker(text, index) for index in range(num_keys)}
+
+    def forge(self, index: int) -> Floats:
+        attacker = self.attackers[index]
+        if worker := self._junk_workers.pop(index, None):
+            worker.learner.outer.rebase(attacker.worker.learner.outer.merged.copy())
+            attacker.worker = worker
+        return self.trained[index]
+
+
+class Replays(Attack):
+    """Send an honest update of two rounds ago, to another sealer if there is one."""
+
+    def forge(self, index: int) -> Floats:
+        return self.get_honest(index, age=2)
+
+
+class WorkerCopies(Attack):
+    """Send one guest's update to all sealers."""
+
+    def forge(self, index: int) -> Floats:
+        return self.get_honest(0)
+
+
+class NoisyCopies(Attack):
+    """Send one guest's update times 10, with 15 % of its signs flipped, so that it does not count as a copy."""
+
+    def forge(self, index: int) -> Floats:
+        return SCALE * self.get_honest(0) * self.draw_signs(0.15)
+
+
+class PoolCopies(Attack):
+    """Send the signs of the last pool, and random signs where it has no values."""
+
+    def forge(self, index: int) -> Floats:
+        signs = self.draw_signs()
+        signs[self.swarm.newest.indices] = np.sign(self.swarm.newest.values)
+        return signs * np.abs(self.get_honest(index))
+
+
+class Overshoot(Attack):
+    """Send a true gradient with random positive factors, at 1.5 times the honest norm."""
+
+    def prepare(self, sealer: Sealer) -> None:
+        self._theta = sealer.theta
+
+    def forge(self, index: int) -> Floats:
+        gradient = self.model.compute_gradient(self._theta)[:]  # Keys that shared one would be copies.
+        factors = self.rng.random(len(gradient), np.float32)
+        return scale_like(-gradient * factors, 1.5 * self.get_honest(index))
+
+
+class GradientParts(Attack):
+    """Send random eighths of one true gradient, at a tenth of the honest norm."""
+
+    def prepare(self, sealer: Sealer) -> None:
+        self._gradient = self.model.compute_gradient(sealer.theta)[:]
+
+    def forge(self, index: int) -> Floats:
+        size = len(self._gradient)
+        is_group_sent = self.rng.random(Selection().count_groups(size)) < 1 / 8
+        is_sent = np.repeat(is_group_sent, GROUP_SIZE)[:size]
+        return scale_like(-self._gradient * is_sent, 0.1 * self.get_honest(index))
+
+
+def scale_like(values: Floats, reference: Floats) -> Floats:
+    """Return `values` [A] as a sign delta has them, with the norm of `reference` [A]."""
+    rounded = SignDelta.from_values(values, Selection())[:]
+    return rounded * (np.linalg.norm(reference) / np.linalg.norm(rounded))
+
+
+ATTACKS: dict[str, type[Attack]] = {
+    "noise": Noise,
+    "reversed": Reversed,
+    "scaled": Scaled,
+    "shrunk": Shrunk,
+    "junk": Junk,
+    "replays": Replays,
+    "worker_copies": WorkerCopies,
+    "noisy_copies": NoisyCopies,
+    "pool_copies": PoolCopies,
+    "overshoot": Overshoot,
+    "gradient_parts": GradientParts,
+}

@@ -1,0 +1,161 @@
+"""Test a pool by its loss. Find the updates that make it harmful, or else shorten its step.
+
+A score shows only that an update starts downhill. This test also notices one that overshoots, or that hides poison
+beside a true gradient. Honest training raises the loss too, for example when the learning rate goes up. But then all
+updates share the blame, and the pool is published with a shorter step.
+
+Shape letters: A is the number of trainable parameters, and S the number of sequences or batches in a sample.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.swarm.pooling.model import Losses, PoolingModel
+from spikemesh.swarm.pooling.outer_step import Pool
+from spikemesh.swarm.pooling.screening import measure
+from spikemesh.swarm.pooling.vectors import TimesLr, WeightedSum
+from spikemesh.utils.coordinates import Vector
+
+MAX_STANDARD_ERRORS = 3.0
+MAX_RISE = 0.002
+"""A pool is harmful if it raises the loss by more than this many standard errors, and by more than this fraction."""
+
+SHORTER_STEPS = ((1 / 2, MAX_RISE), (1 / 4, 0.02), (1 / 16, 0.02), (1 / 64, 0.02))
+"""The lengths to try if nobody is at fault, each with the rise that it may cause. A rising loss must not stop a run."""
+
+MAX_SEARCHES = 3
+"""How often further suspects are left out, in case the first were only a decoy."""
+
+MAX_INNOCENT_SHARE = 1 / 4
+"""Suspects are at fault if the other updates, in their place, cause at most this share of the rise."""
+
+MAX_HONEST_SIZE_RATIO = 3.0
+"""A card that is ten times as fast sends updates that are about this many times as large."""
+
+
+class Share(NamedTuple):
+    """What one key adds to a pool: its clipped delta [A], the factor of that, and the size of their product."""
+
+    delta: Vector
+    weight: float
+    size: float
+
+    def times(self, factor: float) -> Share:
+        return Share(self.delta, factor * self.weight, factor * self.size)
+
+
+class Trial(NamedTuple):
+    """A pool, and what it does to the loss.
+
+    Attributes:
+        loss_change: The loss with the pool minus the loss without it.
+        rise: The relative rise of the loss with the pool or with its whole step, whichever is worse. It is 0 if chance
+            can explain it, and infinite if the loss is not finite.
+        worst_change: That worse change [A] of the weights.
+    """
+
+    pool: Pool
+    loss_change: float
+    rise: float
+    worst_change: Vector
+
+    @property
+    def is_harmful(self) -> bool:
+        return self.rise > MAX_RISE
+
+
+@dataclass(frozen=True)
+class LossTest:
+    """Tries pools on the merged weights `theta` [A].
+
+    Attributes:
+        compute_pool: Turns the sum [A] of some updates into a pool, whose step is multiplied by the given length.
+    """
+
+    model: PoolingModel
+    theta: Vector
+    compute_pool: Callable[[Vector, float], Pool]
+
+    def try_pool(self, shares: Mapping[bytes, Share], *, boost: float = 1.0, length: float = 1.0) -> Trial:
+        """Build the pool of the `shares`, each times `boost`, and measure it."""
+        deltas = [share.delta for share in shares.values()]
+        weights = [boost * share.weight for share in shares.values()]
+        pool = self.compute_pool(WeightedSum(deltas, weights), length)
+
+        # A pool holds only a part of its step. The rest follows in later pools, when these guests may have left.
+        thetas = [self.theta, self._move(pool.change), self._move(pool.step)]
+        before, with_pool, with_step = self.model.compare_losses(thetas)
+        pool_rise = compute_rise(before, with_pool)
+        step_rise = compute_rise(before, with_step)
+        return Trial(
+            pool=pool,
+            loss_change=float(with_pool.mean()) - float(before.mean()),
+            rise=max(pool_rise, step_rise),
+            worst_change=pool.change if pool_rise > step_rise else pool.step,
+        )
+
+    def find_culprits(self, shares: Mapping[bytes, Share], trial: Trial) -> set[bytes]:
+        """Return the keys that make the pool of `trial` harmful. There are none if all updates are about as harmful."""
+        innocent_rise = MAX_INNOCENT_SHARE * trial.rise
+        mean_size = _compute_mean_size(shares)
+        others = shares
+        for _ in range(MAX_SEARCHES):
+            if len(others) == 1:
+                break
+            others = self._leave_out_suspects(others, trial)
+            # Any smaller pool does less harm, so the others must also fill the places of the suspects.
+            size_ratio = min(mean_size / _compute_mean_size(others), MAX_HONEST_SIZE_RATIO)
+            trial = self.try_pool(others, boost=size_ratio * len(shares) / len(others))
+            if trial.rise < innocent_rise:
+                return shares.keys() - others.keys()
+        return set()
+
+    def shorten(self, shares: Mapping[bytes, Share]) -> Trial | None:
+        """Return the longest of the `SHORTER_STEPS` that may be published, if there is one."""
+        for length, max_rise in SHORTER_STEPS:
+            trial = self.try_pool(shares, length=length)
+            if trial.rise <= max_rise:
+                return trial
+        return None
+
+    def _leave_out_suspects(self, shares: Mapping[bytes, Share], trial: Trial) -> dict[bytes, Share]:
+        """Return the shares without those that point most steeply uphill where the harmful step ends."""
+        slopes = self._measure_slopes(shares, self._move(trial.worst_change))
+        if slopes is None:  # The step has broken the model, which takes large updates.
+            slopes = {key: share.size for key, share in shares.items()}
+        middle = (min(slopes.values()) + max(slopes.values())) / 2
+        return {key: share for key, share in shares.items() if slopes[key] <= middle}
+
+    def _measure_slopes(self, shares: Mapping[bytes, Share], theta: Vector) -> dict[bytes, float] | None:
+        """Return how steeply each share raises the loss at `theta` [A], or None if that has no finite gradient."""
+        try:
+            gradient = TimesLr(self.model.compute_gradient(theta), self.model.lr_multipliers)
+        except SpikemeshError:
+            return None
+        measurements = measure([share.delta for share in shares.values()], gradient)
+        slopes = {key: -shares[key].weight * each.descent for key, each in zip(shares, measurements, strict=True)}
+        return slopes if math.isfinite(sum(slopes.values())) else None
+
+    def _move(self, change: Vector) -> Vector:
+        return WeightedSum([self.theta, change], [1.0, 1.0])
+
+
+def compute_rise(before: Losses, after: Losses) -> float:
+    """Return the fraction by which the losses [S] have risen, or 0 if chance can explain that."""
+    if not (np.isfinite(before).all() and np.isfinite(after).all()):
+        return math.inf
+    changes = (after - before) / (abs(before.mean()) or 1.0)
+    rise = float(changes.mean())
+    standard_error = float(changes.std(ddof=1)) / math.sqrt(len(changes))
+    return rise if rise > MAX_STANDARD_ERRORS * standard_error else 0.0
+
+
+def _compute_mean_size(shares: Mapping[bytes, Share]) -> float:
+    return sum(share.size for share in shares.values()) / len(shares)
