@@ -212,7 +212,7 @@ def scale_like(values: Floats, reference: Floats) -> Floats:
     return rounded * (np.linalg.norm(reference) / np.linalg.norm(rounded))
 
 
-ATTACKS: dict[str, type[Attack]] = {
+SIMPLE_ATTACKS: dict[str, type[Attack]] = {
     "noise": Noise,
     "reversed": Reversed,
     "scaled": Scaled,

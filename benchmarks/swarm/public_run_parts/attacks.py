@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.attackers import ATTACKS, Attack
+from benchmarks.swarm.public_run_parts.adaptive_attackers import ADAPTIVE_ATTACKS
+from benchmarks.swarm.public_run_parts.attackers import SIMPLE_ATTACKS, Attack
 from benchmarks.swarm.public_run_parts.honest_work import GUESTS, count_tokens, describe_fates
 from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, SwarmRun, describe_swarm, make_swarm
 from benchmarks.swarm.speedup_parts.setups import SPIKING
 
+ATTACKS = SIMPLE_ATTACKS | ADAPTIVE_ATTACKS
 TWO_GUESTS = replace(GUESTS, workers=2, sealers=1)
 WORST_ATTACKS = ("overshoot",)
 

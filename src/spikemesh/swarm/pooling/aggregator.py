@@ -26,19 +26,22 @@ from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.pooling.outer_step import OuterStep
 from spikemesh.swarm.pooling.peers import RecentUpdates, TypicalUpdate, count_effective_workers, find_typical
 from spikemesh.swarm.pooling.reputations import MIN_TRUST, Reputations
-from spikemesh.swarm.pooling.screening import average_gradients, measure
-from spikemesh.swarm.pooling.vectors import Clipped
-from spikemesh.utils.coordinates import TensorSpec, Vector
+from spikemesh.swarm.pooling.screening import Measurement, average_gradients, measure
+from spikemesh.swarm.pooling.vectors import Clipped, TimesLr
+from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob
 
 MAX_VALUE_RATIO = 3.0
-"""No value exceeds this multiple of the root mean square that its update may have. Else one key could own a tensor."""
+"""No value exceeds this multiple of the root mean square that its tensor may have, or one key could own a row."""
 
 NEW_KEY_RATIO = 0.5
 """All new keys together count as at most this many typical updates for each established key that is active."""
 
 MIN_NEW_KEY_FACTOR = 1 / 3
 """They are scaled down by at most this factor. Further ones are rejected, so that they learn of it."""
+
+MAX_REMOVALS = 3
+"""How often harmful keys are removed from one batch. Each time costs further pools and gradients."""
 
 MIN_EXPECTED_CHANGE = 1e-12
 """This stands in for the change at the learning rate 0."""
@@ -89,6 +92,7 @@ class _Batch:
         self.updates = {submitted.update.signer: submitted for submitted in ranked}
         self.rejections: dict[bytes, Rejection] = {}
         self.fingerprints: dict[bytes, Fingerprint] = {}
+        self.measurements: dict[bytes, Measurement] = {}
         self.reputations = reputations
         self.active_keys = recent.get_guests().keys() | self.updates.keys()
         self.unit = unit
@@ -226,26 +230,28 @@ class Aggregator:
         reputations = batch.reputations
         newest = model.compute_gradient(theta)
         self._gradient = average_gradients(self._gradient, newest, model.lr_multipliers, self._outer.scratch_folder)
-        measurements = measure([submitted.delta for submitted in batch.updates.values()], self._gradient)
-        for submitted, measurement in zip(batch.updates.values(), measurements, strict=True):
-            size = math.sqrt(measurement.mean_square) / batch.unit
+        deltas = [submitted.delta for submitted in batch.updates.values()]
+        measurements = measure(deltas, self._gradient, self._outer.tensor_spans)
+        for (key, submitted), measurement in zip(batch.updates.items(), measurements, strict=True):
+            batch.measurements[key] = measurement
+            size = math.sqrt(measurement.squares.sum() / self._outer.num_coordinates) / batch.unit
             reputations.add_score(submitted.update, measurement.score, size=size, num_tokens=submitted.num_tokens)
 
         reputations.compare_with(batch.active_keys)
         for key in list(batch.updates):
-            if reputations.compute_trust(key) < MIN_TRUST or not reputations.get(key).size:
+            if reputations.compute_trust(key) < MIN_TRUST:
                 batch.reject(key, Rejection.LOW_REPUTATION)
                 reputations.demote(key)
 
     def _find_harmless_pool(
-        self, batch: _Batch, theta: Vector, num_sealers: int, max_tokens: float, *, may_blame: bool = True
+        self, batch: _Batch, theta: Vector, num_sealers: int, max_tokens: float, *, num_removals: int = 0
     ) -> tuple[Trial | None, tuple[PoolEntry, ...]]:
         """Return the pool to publish, if there is one, and its entries."""
         if not batch.updates:
             return None, ()
         peers = batch.get_peers() or [batch.reputations.get(key) for key in batch.updates]
         typical = TypicalUpdate.among(peers, self._model.round_tokens)
-        shares = _limit_new_keys(batch, _clip(batch, typical), typical, num_sealers)
+        shares = _limit_new_keys(batch, _clip(batch, typical, self._outer.tensor_spans), typical, num_sealers)
         entries = _give_credit(batch, shares, typical, max_tokens)
         if not entries:
             return None, ()
@@ -263,12 +269,12 @@ class Aggregator:
         if not trial.is_harmful:
             return trial, _add_demoted(entries, batch.reputations)
 
-        if may_blame and (culprits := test.find_culprits(shares, trial)):
+        if num_removals < MAX_REMOVALS and (culprits := test.find_culprits(shares, trial)):
             for key in sorted(culprits):
                 batch.reject(key, Rejection.HARMFUL)
                 batch.reputations.demote(key, is_harmful=True)
             del trial  # This frees its files.
-            return self._find_harmless_pool(batch, theta, num_sealers, max_tokens, may_blame=False)
+            return self._find_harmless_pool(batch, theta, num_sealers, max_tokens, num_removals=num_removals + 1)
 
         if shorter := test.shorten(shares):
             return shorter, _add_demoted(entries, batch.reputations)
@@ -287,17 +293,27 @@ class Aggregator:
         return num_workers
 
 
-def _clip(batch: _Batch, typical: TypicalUpdate) -> dict[bytes, Share]:
+def _clip(batch: _Batch, typical: TypicalUpdate, tensor_spans: Sequence[slice]) -> dict[bytes, Share]:
     """Bound what each key adds to the pool. Claimed tokens play no part in that."""
-    reputations = batch.reputations
-    lookalikes = count_lookalikes([batch.fingerprints[key] for key in batch.updates])
+    fingerprints = {key: batch.fingerprints[key] for key in batch.updates}
+    established = {guest.key: fingerprints[guest.key] for guest in batch.reputations.get_established(batch.updates)}
+    # New keys must not be able to shrink an established one by imitating it.
+    lookalikes = count_lookalikes(fingerprints) | count_lookalikes(established)
+
+    lengths = np.array([span.stop - span.start for span in tensor_spans])
     shares = {}
-    for (key, submitted), num_lookalikes in zip(batch.updates.items(), lookalikes, strict=True):
-        size = reputations.get(key).size
-        size_limit = typical.size_limit * reputations.compute_trust(key) / num_lookalikes
-        weight = min(1.0, size_limit / size)
-        delta = Clipped(submitted.delta, MAX_VALUE_RATIO * size_limit * batch.unit / weight)
-        shares[key] = Share(delta, weight, weight * size)
+    for key, num_lookalikes in lookalikes.items():
+        measurement = batch.measurements[key]
+        max_rms = batch.unit * typical.size_limit * batch.reputations.compute_trust(key) / num_lookalikes
+        rms = np.sqrt(measurement.squares / lengths)
+        factors = np.where(measurement.is_uphill, 0.0, max_rms / np.maximum(rms, max_rms))
+        size = math.sqrt(factors**2 @ measurement.squares / lengths.sum()) / batch.unit
+        if not size:
+            batch.reject(key, Rejection.LOW_REPUTATION)
+            continue
+        multipliers = [LrMultiplier(span, x) for span, x in zip(tensor_spans, factors, strict=True) if x < 1]
+        delta = Clipped(TimesLr(batch.updates[key].delta, multipliers), MAX_VALUE_RATIO * max_rms)
+        shares[key] = Share(delta, 1.0, size)
     return shares
 
 
@@ -325,7 +341,7 @@ def _give_credit(
     batch: _Batch, shares: Mapping[bytes, Share], typical: TypicalUpdate, max_tokens: float
 ) -> dict[bytes, PoolEntry]:
     """Return the entry of each update that the budget pays for, and reject the others."""
-    max_claim = MAX_TOKENS // len(shares)  # A pool whose total is out of range could not be signed.
+    max_claim = MAX_TOKENS // MAX_POOL_ENTRIES  # A pool whose total is out of range could not be signed.
     entries = {}
     for key, share in shares.items():
         if max_tokens <= 0:
@@ -333,7 +349,7 @@ def _give_credit(
             continue
         entry = batch.reputations.get(key)
         num_tokens = typical.limit_credit(min(entry.num_tokens, max_claim), share.size)
-        entries[key] = replace(entry, num_tokens=num_tokens, weight=share.weight)
+        entries[key] = replace(entry, num_tokens=num_tokens, weight=min(1.0, share.size / entry.size))
         max_tokens -= num_tokens
     return entries
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
 
+from spikemesh.swarm.pooling.peers import find_typical
 from spikemesh.swarm.pooling.vectors import Floats
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks
 
@@ -76,19 +77,19 @@ class CopyDetector:
         return any((fingerprint.signs & source).bit_count() >= limit for source in sources)
 
 
-def count_lookalikes(fingerprints: Sequence[Fingerprint]) -> list[float]:
-    """Return how many of the updates resemble each one, including itself (as in FoolsGold, Fung et al. 2020).
+def count_lookalikes(fingerprints: Mapping[bytes, Fingerprint]) -> dict[bytes, float]:
+    """Return how many of the updates resemble each key's, including itself (as in FoolsGold, Fung et al. 2020).
 
     Another update counts by how far their cosine exceeds what is usual in this batch. Keys that disguise one source
     with noise can thus be given the weight of about one key.
     """
-    if len(fingerprints) == 1:
-        return [1.0]
-    values = np.stack([fingerprint.values for fingerprint in fingerprints])
+    if len(fingerprints) <= 1:
+        return dict.fromkeys(fingerprints, 1.0)
+    values = np.stack([fingerprint.values for fingerprint in fingerprints.values()])
     norms = np.linalg.norm(values, axis=1, keepdims=True)
     directions = values / np.where(norms > 0, norms, 1)
     cosines = directions @ directions.T
     is_pair = ~np.eye(len(fingerprints), dtype=bool)
-    usual = max(INDEPENDENT_COSINE, float(np.median(cosines[is_pair])))
+    usual = max(INDEPENDENT_COSINE, find_typical(cosines[is_pair].tolist(), expected=0.0))
     excess = np.maximum(cosines - usual, 0) * is_pair
-    return [1 + float(total) for total in excess.sum(axis=1)]
+    return {key: 1 + float(row.sum()) for key, row in zip(fingerprints, excess, strict=True)}

@@ -44,11 +44,30 @@ class Share(NamedTuple):
     """What one key adds to a pool: its clipped delta [A], the factor of that, and the size of their product."""
 
     delta: Vector
-    weight: float
+    factor: float
     size: float
 
     def times(self, factor: float) -> Share:
-        return Share(self.delta, factor * self.weight, factor * self.size)
+        return Share(self.delta, factor * self.factor, factor * self.size)
+
+
+class Rise(NamedTuple):
+    """The fraction by which the loss has risen. It is infinite if the loss is not finite."""
+
+    mean: float
+    standard_error: float
+
+    @classmethod
+    def between(cls, before: Losses, after: Losses) -> Rise:
+        """Compare the losses [S] on one sample."""
+        if not (np.isfinite(before).all() and np.isfinite(after).all()):
+            return cls(math.inf, 0.0)
+        changes = (after - before) / (abs(before.mean()) or 1.0)
+        return cls(float(changes.mean()), float(changes.std(ddof=1)) / math.sqrt(len(changes)))
+
+    def exceeds(self, limit: float) -> bool:
+        """Return whether the rise is above `limit`, and chance cannot explain it."""
+        return self.mean > max(limit, MAX_STANDARD_ERRORS * self.standard_error)
 
 
 class Trial(NamedTuple):
@@ -56,19 +75,18 @@ class Trial(NamedTuple):
 
     Attributes:
         loss_change: The loss with the pool minus the loss without it.
-        rise: The relative rise of the loss with the pool or with its whole step, whichever is worse. It is 0 if chance
-            can explain it, and infinite if the loss is not finite.
+        rise: The rise of the loss with the pool or with its whole step, whichever is worse.
         worst_change: That worse change [A] of the weights.
     """
 
     pool: Pool
     loss_change: float
-    rise: float
+    rise: Rise
     worst_change: Vector
 
     @property
     def is_harmful(self) -> bool:
-        return self.rise > MAX_RISE
+        return self.rise.exceeds(MAX_RISE)
 
 
 @dataclass(frozen=True)
@@ -86,14 +104,14 @@ class LossTest:
     def try_pool(self, shares: Mapping[bytes, Share], *, boost: float = 1.0, length: float = 1.0) -> Trial:
         """Build the pool of the `shares`, each times `boost`, and measure it."""
         deltas = [share.delta for share in shares.values()]
-        weights = [boost * share.weight for share in shares.values()]
-        pool = self.compute_pool(WeightedSum(deltas, weights), length)
+        factors = [boost * share.factor for share in shares.values()]
+        pool = self.compute_pool(WeightedSum(deltas, factors), length)
 
         # A pool holds only a part of its step. The rest follows in later pools, when these guests may have left.
         thetas = [self.theta, self._move(pool.change), self._move(pool.step)]
         before, with_pool, with_step = self.model.compare_losses(thetas)
-        pool_rise = compute_rise(before, with_pool)
-        step_rise = compute_rise(before, with_step)
+        pool_rise = Rise.between(before, with_pool)
+        step_rise = Rise.between(before, with_step)
         return Trial(
             pool=pool,
             loss_change=float(with_pool.mean()) - float(before.mean()),
@@ -103,7 +121,7 @@ class LossTest:
 
     def find_culprits(self, shares: Mapping[bytes, Share], trial: Trial) -> set[bytes]:
         """Return the keys that make the pool of `trial` harmful. There are none if all updates are about as harmful."""
-        innocent_rise = MAX_INNOCENT_SHARE * trial.rise
+        innocent_rise = MAX_INNOCENT_SHARE * trial.rise.mean
         mean_size = _compute_mean_size(shares)
         others = shares
         for _ in range(MAX_SEARCHES):
@@ -113,7 +131,7 @@ class LossTest:
             # Any smaller pool does less harm, so the others must also fill the places of the suspects.
             size_ratio = min(mean_size / _compute_mean_size(others), MAX_HONEST_SIZE_RATIO)
             trial = self.try_pool(others, boost=size_ratio * len(shares) / len(others))
-            if trial.rise < innocent_rise:
+            if trial.rise.mean + trial.rise.standard_error < innocent_rise:
                 return shares.keys() - others.keys()
         return set()
 
@@ -121,7 +139,7 @@ class LossTest:
         """Return the longest of the `SHORTER_STEPS` that may be published, if there is one."""
         for length, max_rise in SHORTER_STEPS:
             trial = self.try_pool(shares, length=length)
-            if trial.rise <= max_rise:
+            if not trial.rise.exceeds(max_rise):
                 return trial
         return None
 
@@ -139,22 +157,12 @@ class LossTest:
             gradient = TimesLr(self.model.compute_gradient(theta), self.model.lr_multipliers)
         except SpikemeshError:
             return None
-        measurements = measure([share.delta for share in shares.values()], gradient)
-        slopes = {key: -shares[key].weight * each.descent for key, each in zip(shares, measurements, strict=True)}
+        measurements = measure([share.delta for share in shares.values()], gradient, [slice(0, theta.shape[0])])
+        slopes = {key: -shares[key].factor * each.descents[0] for key, each in zip(shares, measurements, strict=True)}
         return slopes if math.isfinite(sum(slopes.values())) else None
 
     def _move(self, change: Vector) -> Vector:
         return WeightedSum([self.theta, change], [1.0, 1.0])
-
-
-def compute_rise(before: Losses, after: Losses) -> float:
-    """Return the fraction by which the losses [S] have risen, or 0 if chance can explain that."""
-    if not (np.isfinite(before).all() and np.isfinite(after).all()):
-        return math.inf
-    changes = (after - before) / (abs(before.mean()) or 1.0)
-    rise = float(changes.mean())
-    standard_error = float(changes.std(ddof=1)) / math.sqrt(len(changes))
-    return rise if rise > MAX_STANDARD_ERRORS * standard_error else 0.0
 
 
 def _compute_mean_size(shares: Mapping[bytes, Share]) -> float:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -111,6 +112,11 @@ class OuterStep:
     def num_coordinates(self) -> int:
         return sum(spec.num_coordinates for spec in self.tensors)
 
+    @property
+    def tensor_spans(self) -> list[slice]:
+        bounds = accumulate((spec.num_coordinates for spec in self.tensors), initial=0)
+        return [slice(start, stop) for start, stop in pairwise(bounds)]
+
     def compute_pool(
         self,
         total: Vector,
@@ -156,18 +162,15 @@ class OuterStep:
 
     def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
         """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""
-        start = 0
-        for spec in self.tensors:
-            stop = start + spec.num_coordinates
+        for spec, span in zip(self.tensors, self.tensor_spans, strict=True):
             shape = spec.shape[-2:]
             if len(shape) == 2 and min(shape) >= MIN_MATRIX_SIDE and not spec.masked:
                 size = math.prod(shape)
-                for first in range(start, stop, size):
+                for first in range(span.start, span.stop, size):
                     yield slice(first, first + size), shape
             else:
                 for tile in iter_tiles(spec.num_coordinates):
-                    yield slice(start + tile.start, start + tile.stop), None
-            start = stop
+                    yield slice(span.start + tile.start, span.start + tile.stop), None
 
     def _extract_tiles(self, remainder: ScratchVector, fraction: float) -> Iterator[QuantizedDelta]:
         """Move the largest values out of `remainder`. The rounding errors stay behind, like all other values."""

@@ -6,13 +6,14 @@ over that of a member's round at the current learning rate, so it does not chang
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from spikemesh.swarm.crdt import PoolEntry, Update
 
 MAX_SIZE_RATIO = 1.5
-"""An update is scaled down to this multiple of the typical size."""
+"""Each tensor of an update is scaled down to this multiple of the typical size."""
 
 MIN_SIZE_LIMIT = 0.5
 """That limit is at least this size, so that not even a majority of tiny updates can stop a run."""
@@ -34,16 +35,17 @@ def find_typical(values: Iterable[float], expected: float) -> float:
 
 @dataclass(frozen=True)
 class TypicalUpdate:
-    """The size and the tokens that are typical of the peers."""
+    """The size and the tokens that are typical of the peers, and the tokens of a member's round."""
 
     size: float
     num_tokens: float
+    round_tokens: int
 
     @classmethod
     def among(cls, peers: Collection[PoolEntry], round_tokens: int) -> TypicalUpdate:
         size = find_typical((peer.size for peer in peers), expected=1.0)
         num_tokens = find_typical((peer.num_tokens for peer in peers), expected=round_tokens)
-        return cls(size, num_tokens)
+        return cls(size, num_tokens, round_tokens)
 
     @property
     def size_limit(self) -> float:
@@ -52,7 +54,10 @@ class TypicalUpdate:
     def limit_credit(self, claimed_tokens: int, size: float) -> int:
         """Return the tokens that an update counts for, given its `size` in the pool."""
         size_ratio = MAX_SIZE_RATIO if size >= MAX_SIZE_RATIO * self.size else size / self.size
-        return min(claimed_tokens, round(CREDIT_RATIO * size_ratio * self.num_tokens))
+        by_peers = CREDIT_RATIO * size_ratio * self.num_tokens
+        # A majority that claims nothing must not deny the others their credit, or keep the budget from advancing.
+        by_size_alone = min(size, 1.0) ** 2 * self.round_tokens
+        return min(claimed_tokens, math.ceil(max(by_peers, by_size_alone)))
 
 
 def count_effective_workers(sizes: Collection[float]) -> float:

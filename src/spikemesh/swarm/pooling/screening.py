@@ -1,6 +1,6 @@
 """Score updates by how clearly they point downhill on the sealer's private text (Zeno++, Xie et al. 2020).
 
-Shape letters: A is the number of trainable parameters.
+Shape letters: A is the number of trainable parameters, and T the number of tensors.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.swarm.pooling.vectors import ScratchVector
@@ -31,27 +32,36 @@ A guest's update follows the gradients of the last few rounds, so their average 
 MAX_SCORE = 10.0
 """Scores are capped at plus or minus this. A bare gradient scores far above training, and must not raise the bar."""
 
+MIN_TENSOR_SCORE = -2.0
+"""A tensor with a lower score is left out of its update. Large tensors would otherwise hide poison in small ones."""
 
-@dataclass
+
+@dataclass(frozen=True)
 class Measurement:
-    """Sums over the values `d` of one update, and the values `g` of a gradient.
+    """Sums [T] within each tensor, over the values `d` of one update and the values `g` of a gradient.
 
     Attributes:
-        mean_square: The mean of `d ** 2`.
-        descent: The sum of `-g * d`, which is to first order how much the update lowers the loss.
-        variance: The sum of `(g * d) ** 2`, which is the variance of `descent` if the signs of `d` are random.
+        squares: The sums of `d ** 2`.
+        descents: The sums of `-g * d`, which are to first order how much each tensor lowers the loss.
+        variances: The sums of `(g * d) ** 2`, which are the variances of those if the signs of `d` are random.
     """
 
-    mean_square: float = 0.0
-    descent: float = 0.0
-    variance: float = 0.0
+    squares: npt.NDArray[np.float64]
+    descents: npt.NDArray[np.float64]
+    variances: npt.NDArray[np.float64]
 
     @property
     def score(self) -> float:
         """The descent in standard deviations of noise. It does not depend on the scale of `g` or of `d`."""
-        if not self.variance:  # The update changes nothing that matters, which not even a plateau excuses.
+        deviation = math.sqrt(self.variances.sum())
+        if not deviation:  # The update changes nothing that matters, which not even a plateau excuses.
             return -MAX_SCORE
-        return max(-MAX_SCORE, min(self.descent / math.sqrt(self.variance), MAX_SCORE))
+        return max(-MAX_SCORE, min(float(self.descents.sum()) / deviation, MAX_SCORE))
+
+    @property
+    def is_uphill(self) -> npt.NDArray[np.bool_]:
+        """Whether each tensor [T] alone scores below `MIN_TENSOR_SCORE`."""
+        return self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
 
 
 def average_gradients(
@@ -82,16 +92,17 @@ def average_gradients(
     return average
 
 
-def measure(deltas: Sequence[Vector], gradient: Vector) -> list[Measurement]:
+def measure(deltas: Sequence[Vector], gradient: Vector, tensor_spans: Sequence[slice]) -> list[Measurement]:
     """Compare each guest's delta [A] with a `gradient` [A] that has been multiplied by the learning rates."""
-    num_coordinates = gradient.shape[0]
-    measurements = [Measurement() for _ in deltas]
-    for span in iter_tiles(num_coordinates):
-        slopes = gradient[span]
-        for delta, measurement in zip(deltas, measurements, strict=True):
-            values = delta[span]
-            products = slopes * values
-            measurement.mean_square += float(values @ values) / num_coordinates
-            measurement.descent -= float(slopes @ values)
-            measurement.variance += float(products @ products)
+    measurements = [Measurement(*np.zeros((3, len(tensor_spans)))) for _ in deltas]
+    for index, tensor_span in enumerate(tensor_spans):
+        for tile in iter_tiles(tensor_span.stop - tensor_span.start):
+            span = slice(tensor_span.start + tile.start, tensor_span.start + tile.stop)
+            slopes = gradient[span]
+            for delta, measurement in zip(deltas, measurements, strict=True):
+                values = delta[span]
+                products = slopes * values
+                measurement.squares[index] += values @ values
+                measurement.descents[index] -= slopes @ values
+                measurement.variances[index] += products @ products
     return measurements
