@@ -20,7 +20,7 @@ def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -
     )
     assert figures.num_used >= 0.9 * figures.num_submitted
     assert figures.newcomer_waits
-    assert figures.max_queued <= MAX_NEW_KEYS + 3
+    assert figures.max_queued <= MAX_NEW_KEYS + 3 + len(figures.newcomer_waits), "newcomers become established too"
 
 
 def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> None:

@@ -119,6 +119,8 @@ ENTRIES = (
         name="Bo",
         reputation=1.5,
         is_established=True,
+        size=2.0,
+        weight=0.75,
     ),
     PoolEntry(key=b"\x04" * 32, seq=9, round=9, num_updates=0, num_tokens=0, reputation=-0.25),
 )

@@ -143,6 +143,8 @@ entries = st.builds(
     name=st.text(st.characters(codec="utf-8"), max_size=8),
     reputation=st.floats(allow_nan=False, allow_infinity=False),
     is_established=st.booleans(),
+    size=st.floats(0, MAX_COUNTER),
+    weight=st.floats(0, 1),
 )
 
 

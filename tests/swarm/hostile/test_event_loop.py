@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
 from spikemesh.swarm.crdt import Rank, ResetRef, SyncMessage
-from spikemesh.swarm.crdt.sync import MAX_RECORDS
+from spikemesh.swarm.crdt.sync import MAX_RECORDS_BYTES
 from tests.support.sim.fixtures import make_update
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE
 from tests.swarm.hostile.attacks import ATTACKER, send_message
@@ -32,7 +32,7 @@ def make_sync(**fields: Any) -> SyncMessage:
 EXPENSIVE_CALLS = {
     "large message": (
         "spikemesh.swarm.sync.rpc.decode_message",
-        make_sync(records=(bytes(MAX_RECORD_BYTES),) * MAX_RECORDS),
+        make_sync(records=(bytes(MAX_RECORD_BYTES),) * (MAX_RECORDS_BYTES // MAX_RECORD_BYTES)),
     ),
     "record": (
         "spikemesh.swarm.sync.admission.decode_record",

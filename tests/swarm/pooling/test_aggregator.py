@@ -1,7 +1,8 @@
-"""Tests for the arithmetic of a batch: the number of workers, clipping, the state, the budget and withholding."""
+"""Tests for the arithmetic of a batch: the number of workers, the budget, the entries and the state."""
 
 from __future__ import annotations
 
+import math
 import tracemalloc
 from collections.abc import Sequence
 from typing import Any
@@ -9,36 +10,37 @@ from unittest import mock
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from spikemesh.errors import DataUnavailable
-from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta
-from spikemesh.swarm.codec.signs import GROUP_SIZE, STRIDES
+from spikemesh.errors import DataUnavailable, SpikemeshError
+from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta, sign_record
+from spikemesh.swarm.codec.records import MAX_TOKENS
+from spikemesh.swarm.codec.signs import STRIDES
 from spikemesh.swarm.pooling import aggregator, outer_step
-from spikemesh.swarm.pooling.aggregator import Submitted
-from spikemesh.swarm.pooling.clipping import MAX_NORM_RATIO, MAX_TOKEN_RATIO, OVERSIZED_RATIO
-from spikemesh.swarm.pooling.limits import compute_pool_fraction
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
+from spikemesh.swarm.pooling.aggregator import ClosedBatch, Submitted
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
 from spikemesh.utils.files import scratch
-from tests.swarm.pooling.toy import EXPONENT, GAINS, ROUND_TOKENS, ToyRun, count_used, get_values, make_key, to_dense
-
-LARGE_RATIO = 0.75 * OVERSIZED_RATIO
-"""An update of this multiple of the typical norm is clipped, and used."""
-
-
-def find_step(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
-    """Close `batch` without a remainder, and return the outer step [A] at the outer learning rate 1."""
-    run.sealer.clear_remainder()
-    start = run.theta
-    with mock.patch.object(outer_step, "compute_outer_lr", lambda *_: 1.0):
-        run.close(batch, **options)
-    assert run.sealer.remainder is not None
-    return run.theta - start + run.sealer.remainder[:]
+from tests.swarm.codec.examples import KEY, POOL
+from tests.swarm.pooling.toy import (
+    EXPONENT,
+    GAINS,
+    ROUND_TOKENS,
+    Floats,
+    ToyRun,
+    count_used,
+    get_tokens,
+    make_key,
+    to_dense,
+)
 
 
 def find_factors(run: ToyRun, batch: Sequence[Submitted], **options: Any) -> np.ndarray:
-    """Close `batch`, and return the factor with which each update is a part of the step."""
+    """Close `batch` at the outer learning rate 1, and return the factor with which each update is in the step."""
     updates = np.stack([update.delta[GAINS] for update in batch], axis=1)
-    return np.linalg.lstsq(updates, find_step(run, batch, **options)[GAINS])[0]
+    with mock.patch.object(outer_step, "compute_outer_lr", lambda *_: 1.0):
+        return np.linalg.lstsq(updates, run.find_step(batch, **options)[GAINS])[0]
 
 
 def count_workers(run: ToyRun, guests: Sequence[int], **options: Any) -> int:
@@ -46,24 +48,24 @@ def count_workers(run: ToyRun, guests: Sequence[int], **options: Any) -> int:
     return round(1 / find_factors(run, run.submit_all(guests), **options).max())
 
 
-@pytest.mark.parametrize(("num_guests", "num_sealers"), [(1, 1), (5, 2), (40, 8)])
-def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(num_guests: int, num_sealers: int) -> None:
+@pytest.mark.parametrize(("num_guests", "num_sealers", "expected"), [(1, 1, 0.45), (5, 2, 0.225), (40, 8, 0.15)])
+def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(
+    num_guests: int, num_sealers: int, expected: float
+) -> None:
     run = ToyRun()
     for _ in range(3):
         closed = run.close(run.submit_all(range(num_guests)), num_sealers=num_sealers)
         assert count_used(closed.rejections) == num_guests
         fraction = np.count_nonzero(to_dense(closed.delta, len(run.theta))) / len(run.theta)
-        assert fraction == pytest.approx(compute_pool_fraction(num_sealers), abs=0.001)
+        assert fraction == pytest.approx(expected, abs=0.001)
         assert closed.loss_change is not None and closed.loss_change < 0
     assert run.calls == {"gradient": 3, "losses": 3}
 
 
 def test_neither_tokens_nor_the_signed_weight_give_an_update_weight() -> None:
     run = ToyRun()
-    batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2)._replace(num_tokens=99)]
+    batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2, num_tokens=1)]
     assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-3)
-    credits = [(entry.num_updates, entry.num_tokens) for entry in run.pools[-1].pool or ()]
-    assert credits == [(1, ROUND_TOKENS), (1, ROUND_TOKENS), (1, 99)]
 
 
 @pytest.mark.parametrize("stride", STRIDES[1:])
@@ -73,6 +75,37 @@ def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
         closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=stride)])
         assert count_used(closed.rejections) == 4
     assert run.get(3).is_established
+
+
+@pytest.mark.parametrize(("max_tokens", "num_used"), [(-5, 0), (0, 0), (1, 1), (2 * ROUND_TOKENS, 2), (10**6, 4)])
+def test_the_update_that_reaches_the_budget_is_the_last(max_tokens: int, num_used: int) -> None:
+    run = ToyRun()
+    run.establish([3])
+    closed = run.close(run.submit_all(range(4)), max_tokens=max_tokens)
+    assert sum(entry.num_tokens for entry in closed.entries) == num_used * ROUND_TOKENS
+    assert closed.rejections.count(Rejection.FINISHED) == 4 - num_used
+    assert not num_used or closed.rejections[3] is None
+
+
+@pytest.mark.parametrize(("num_late", "num_new", "share"), [(5, 0, 1.0), (6, 0, 0.6), (0, 24, 1.0)])
+def test_matrices_take_shorter_steps_if_two_thirds_of_the_peers_get_their_pools_late(
+    num_late: int, num_new: int, share: float
+) -> None:
+    def find_step(delay: float) -> Floats:
+        run = ToyRun()
+        run.establish(range(8))
+        late = run.submit_all(range(num_late), delay=delay) + run.submit_all(range(8, 8 + num_new), 0.25, delay=delay)
+        return run.find_step(late + run.submit_all(range(num_late, 8)))
+
+    prompt = find_step(0.0)
+    late = find_step(2.0)
+    np.testing.assert_allclose(late[GAINS], prompt[GAINS], atol=1e-6)
+    np.testing.assert_allclose(late[GAINS.stop :], share * prompt[GAINS.stop :], atol=1e-6)
+
+
+def test_an_update_beyond_the_budget_is_not_in_the_step() -> None:
+    run = ToyRun()
+    assert find_factors(run, run.submit_all(range(2)), max_tokens=1) == pytest.approx([1, 0], abs=1e-4)
 
 
 # --- The number of workers
@@ -106,14 +139,6 @@ def test_a_guest_that_has_left_this_sealer_stops_counting_at_once() -> None:
     assert [count_workers(run, range(num_guests)) for num_guests in (6, 2)] == [6, 2]
 
 
-def test_a_guest_that_has_changed_its_sealer_counts_once() -> None:
-    run = ToyRun()
-    run.close(run.submit_all(range(3)))
-    run.sealer = run.make_sealer()
-    run.close(run.submit_all(range(2)))  # These updates are dropped, to make up for those at the first sealer.
-    assert count_workers(run, range(2)) == 3
-
-
 def test_rejected_keys_do_not_dilute_the_others() -> None:
     run = ToyRun()
     run.establish(range(2))
@@ -121,125 +146,103 @@ def test_rejected_keys_do_not_dilute_the_others() -> None:
     assert find_factors(run, batch) == pytest.approx([1 / 2] * 2 + [0] * 4, abs=1e-4)
 
 
-# --- Screening and clipping
-
-
-@pytest.mark.parametrize("scale", [LARGE_RATIO, 2 * OVERSIZED_RATIO])
-def test_scaled_updates_are_clipped_or_dropped_even_if_half_of_the_keys_send_them_from_the_start(scale: float) -> None:
+def test_a_guest_that_has_changed_its_sealer_counts_once() -> None:
     run = ToyRun()
-
-    def compute_losses(theta: Vector) -> np.ndarray:
-        """Prefer the shorter of two steps, as a loss does if the longer one overshoots."""
-        return 1 + np.square(theta[:] - run.theta).reshape(16, -1).mean(1)
-
-    run.sealer = run.make_sealer(compare_losses=lambda before, after: (compute_losses(before), compute_losses(after)))
-    batch = run.submit_all(range(8)) + [run.submit(guest, scale * run.train()) for guest in range(8, 16)]
-    expected = [1 / 16] * 8 + [MAX_NORM_RATIO / scale / 16] * 8 if scale == LARGE_RATIO else [1 / 8] * 8 + [0] * 8
-    assert find_factors(run, batch) == pytest.approx(expected, rel=0.05, abs=1e-5)
+    run.close(run.submit_all(range(3)))
+    run.sealer = run.make_sealer()
+    assert count_workers(run, range(2)) == 3
 
 
-@pytest.mark.parametrize("scale", [0.1, 4])
-def test_new_keys_do_not_set_the_clipping_norm(scale: float) -> None:
+def test_tiny_updates_do_not_dilute_the_others() -> None:
     run = ToyRun()
-    run.establish([0])
-    batch = [run.submit(0)] + [run.submit(guest, scale * run.train()) for guest in range(1, 16)]
-    factors = find_factors(run, batch)
-    assert factors[0] == pytest.approx(1 / 16, rel=1e-4)
-    assert factors[1] * scale <= 1.2 * MAX_NORM_RATIO / 16
+    batch = run.submit_all(range(4)) + run.submit_all(range(4, 8), size=0.001)
+    assert find_factors(run, batch)[:4] == pytest.approx([1 / 4] * 4, rel=0.01)
 
 
-def test_the_step_is_no_longer_than_the_mean_of_the_clipped_updates() -> None:
+def test_a_guest_of_another_sealer_counts_with_its_clipped_size() -> None:
     run = ToyRun()
-    run.establish(range(8))
-    honest = run.submit_all(range(6))
-    batch = honest + [run.submit(guest, LARGE_RATIO * run.train()) for guest in (6, 7)]
-    max_norm = MAX_NORM_RATIO * max(np.linalg.norm(get_values(update)) for update in honest)
-    clipped = [values * min(1, max_norm / np.linalg.norm(values)) for values in map(get_values, batch)]
-    limit = np.linalg.norm(np.mean(clipped, axis=0))
-    assert 0.9 * limit < np.linalg.norm(find_step(run, batch)) <= limit
+    run.close(run.submit_all(range(10, 15)) + run.submit_all([15], size=64))
+    run.sealer = run.make_sealer()
+    assert count_workers(run, range(2)) == 8
 
 
-def test_changes_to_a_frozen_tensor_earn_no_reputation() -> None:
+def test_a_demoted_guest_of_another_sealer_does_not_count() -> None:
     run = ToyRun()
-    run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(GAINS, 0.0)])
-    changes = run.train()
-    changes[GAINS.stop :] = 0
-    assert run.close([run.submit(0, changes), run.submit(1)]).rejections == (Rejection.LOW_REPUTATION, None)
+    run.establish([10, 11])
+    for _ in range(2):
+        run.close(run.submit_all([10]) + run.submit_all([11], signal=-1))
+    run.sealer = run.make_sealer()
+    assert count_workers(run, [0]) == 2
 
 
-def test_a_few_huge_gradients_do_not_decide_a_score() -> None:
+# --- Valid records
+
+
+def sign_pool(closed: ClosedBatch) -> None:
+    num_tokens = sum(get_tokens(closed))
+    sign_record(replace(POOL.body, pool=closed.entries, num_tokens=num_tokens, loss_change=closed.loss_change), KEY)
+
+
+arbitrary_updates = st.fixed_dictionaries(
+    {
+        "scale_codes": st.lists(st.sampled_from([0, 1, 184, 255]) | st.integers(0, 255), min_size=1, max_size=3),
+        "signal": st.sampled_from([0.3, 1.0, 1000.0, 0.0, -1.0]),
+        "stride": st.sampled_from(STRIDES),
+        "num_tokens": st.just(MAX_TOKENS) | st.integers(0, MAX_TOKENS),
+        "delay": st.none() | st.floats(min_value=0, allow_infinity=False),
+        "name": st.text(st.characters(codec="utf-8"), max_size=32),
+    }
+)
+arbitrary_batches = st.dictionaries(st.integers(0, 5), arbitrary_updates)
+
+
+def submit_arbitrary(run: ToyRun, guest: int, scale_codes: list[int], signal: float, **fields: Any) -> Submitted:
+    submitted = run.submit(guest, run.train(signal=signal), **fields)
+    submitted.delta.groups[:, 0] = np.resize(scale_codes, len(submitted.delta.groups))
+    return submitted
+
+
+@settings(deadline=None, max_examples=60)
+@given(
+    rounds=st.lists(st.tuples(arbitrary_batches, st.floats(0, 1)), min_size=1, max_size=4),
+    num_established=st.integers(0, 4),
+    curvature=st.sampled_from([0.0, 1.0, 1e6]),
+)
+def test_any_valid_updates_give_a_pool_that_can_be_signed(
+    rounds: list[tuple[dict[int, Any], float]], num_established: int, curvature: float
+) -> None:
     run = ToyRun()
-    changes = run.train()
-    changes[0] = 0.1
-    gradient = run.theta.copy()
-    gradient[0] = 3000.0
-    closed = run.close([run.submit(0, changes)], run.make_sealer(compute_gradient=lambda _: gradient))
-    assert closed.rejections == (None,)
+    run.establish(range(num_established))
+    run.curvature = curvature
+    for updates, progress in rounds:
+        batch = [submit_arbitrary(run, guest, **fields) for guest, fields in updates.items()]
+        closed = run.close(batch, progress=progress, num_members=1)
+        used = {make_key(guest) for guest, why in zip(updates, closed.rejections, strict=True) if why is None}
+        assert used == {entry.key for entry in closed.entries if entry.num_updates}
+        assert all(math.isfinite(guest.reputation) for guest in run.sealer.guests.values())
+        if closed.entries:
+            sign_pool(closed)
 
 
-def test_nearly_empty_updates_earn_no_tokens() -> None:
-    run = ToyRun(size=round(2 * GROUP_SIZE / aggregator.MIN_VALUES_RATIO))
-    run.establish(range(4))
-    few_values = np.zeros_like(run.theta)
-    few_values[:GROUP_SIZE] = -0.2 * run.theta[:GROUP_SIZE]
-    batch = [run.submit(0, 0.01 * run.train()), run.submit(1, few_values), run.submit(2, 0 * few_values), run.submit(3)]
-    closed = run.close(batch)
-    assert closed.rejections == (Rejection.EMPTY, Rejection.EMPTY, Rejection.EMPTY, None)
-    assert [entry.key for entry in closed.entries] == [make_key(3)]
-
-
-@pytest.mark.parametrize(("max_tokens", "num_used"), [(-5, 0), (0, 0), (1, 1), (2 * ROUND_TOKENS, 2), (10**6, 4)])
-def test_the_update_that_reaches_the_budget_is_the_last(max_tokens: int, num_used: int) -> None:
+def test_the_largest_claims_can_be_signed_at_the_learning_rate_zero() -> None:
     run = ToyRun()
-    run.establish([3])
-    closed = run.close(run.submit_all(range(4)), max_tokens=max_tokens)
-    assert sum(entry.num_tokens for entry in closed.entries) == num_used * ROUND_TOKENS
-    assert closed.rejections.count(Rejection.FINISHED) == 4 - num_used
-    assert not num_used or closed.rejections[3] is None
-
-
-def test_a_pool_has_valid_entries_however_large_the_batch_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aggregator, "MAX_POOL_ENTRIES", 8)
-    run = ToyRun()
-    batch = [run.submit(guest, name="€" * 20) for guest in reversed(range(12))]
-    closed = run.close(batch)
-    keys = [entry.key for entry in closed.entries]
-    assert keys == sorted(keys) and len(keys) == count_used(closed.rejections) == 8
+    closed = run.close(run.submit_all([2, 1, 0], size=1000, num_tokens=MAX_TOKENS, name="€" * 20), progress=1.0)
+    sign_pool(closed)
     assert closed.entries[0].name == "€" * 10
 
 
-@pytest.mark.parametrize(
-    ("after", "is_withheld"),
-    [
-        ([1.5, 1.6, 1.4, 1.5], True),
-        ([1.001] * 4, False),
-        ([3.0, 0.1, 2.0, 0.1], False),
-        ([1.0, np.nan, 1.0, 1.0], True),
-        ([np.inf] * 4, True),
-    ],
-)
-def test_a_pool_is_withheld_if_it_raises_the_loss_by_well_more_than_noise(
-    after: list[float], is_withheld: bool
-) -> None:
+def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(aggregator, "MAX_POOL_ENTRIES", 4)
     run = ToyRun()
-    losses = iter([np.ones(4), np.array(after)])
-    run.sealer = run.make_sealer(compare_losses=lambda *_: (np.ones(4), next(losses)))
-    run.close(run.submit_all(range(3)))
-    closed = run.close(run.submit_all(range(3)))
-    assert closed.rejections == (Rejection.WITHHELD if is_withheld else None,) * 3
-    assert (not closed.entries) == (run.sealer.remainder is None) == is_withheld
+    run.establish(range(3))
+    for _ in range(4):
+        run.close(run.submit_all(range(3), signal=-1))
+    pools = [run.close(run.submit_all([3, 4])) for _ in range(3)]
+    assert [[entry.num_updates for entry in pool.entries] for pool in pools] == [[0, 0, 1, 1], [0, 1, 1], [1, 1]]
+    sign_pool(pools[0])
 
 
-def test_a_gradient_that_is_not_finite_costs_no_reputation() -> None:
-    run = ToyRun()
-    run.establish([0])
-    sealer = run.make_sealer(compute_gradient=lambda theta: theta * np.nan)
-    guests = dict(sealer.guests)
-    assert run.close([run.submit(0)], sealer).rejections == (Rejection.WITHHELD,)
-    assert sealer.guests == guests
-
-
-# --- The remainder
+# --- The state
 
 
 @pytest.mark.parametrize("is_cleared", [True, False])
@@ -255,31 +258,28 @@ def test_only_the_remainder_carries_earlier_batches_into_a_pool(is_cleared: bool
     assert (compute_second_pool(range(10, 12)) == compute_second_pool(range(20, 25))) == is_cleared
 
 
-@pytest.mark.parametrize("function", ["compute_gradient", "compare_losses"])
-def test_a_failed_measurement_changes_nothing(function: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "fail"),
+    [
+        ("compute_gradient", mock.Mock(side_effect=DataUnavailable("no text"))),
+        ("compare_losses", mock.Mock(side_effect=DataUnavailable("no text"))),
+        ("compute_gradient", mock.Mock(side_effect=lambda theta: theta * np.nan)),
+    ],
+)
+def test_a_failed_measurement_changes_nothing(name: str, fail: mock.Mock) -> None:
     def compute_pools(num_outages: int) -> list[object]:
         run = ToyRun()
-        functions: dict[str, Any] = {
-            "compute_gradient": lambda theta: theta[:],
-            "compare_losses": lambda *_: (np.ones(4), np.ones(4)),
-        }
-        outages: list[Exception] = []
-
-        def measure(*weights: Vector) -> Any:
-            if outages:
-                raise outages.pop()
-            return functions[function](*weights)
-
-        run.sealer = run.make_sealer(**functions | {function: measure})
+        function = mock.Mock(wraps=getattr(run, name))
+        run.sealer = run.make_sealer(**{name: function})
         pools: list[object] = []
         for num_members in (0, 5, 0, 0):
             batch = run.submit_all(range(4))
-            outages += [DataUnavailable("no text")] * num_outages
-            while outages:
-                with pytest.raises(DataUnavailable):
+            function.side_effect = fail
+            for _ in range(num_outages):
+                with pytest.raises(SpikemeshError):
                     run.close(batch, num_sealers=3, after_s=0)
+            function.side_effect = None
             closed = run.close(batch, num_members=num_members, num_sealers=3)
-            assert count_used(closed.rejections) == 4
             pools.append((bytes(closed.delta), closed.entries))
         return pools
 
@@ -324,11 +324,12 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
 
     def measure_peak_bytes(num_chunks: int, num_guests: int) -> int:
         run = ToyRun(size=num_chunks * CHUNK_COORDINATES)
-        sealer = run.make_sealer(compute_gradient=lambda theta: theta, compare_losses=lambda *_: (np.ones(2),) * 2)
+        gradient = -run.downhill
+        sealer = run.make_sealer(compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3)
         batch = run.submit_all(range(num_guests))
         tracemalloc.start()
         try:
-            closed = sealer.close_batch(batch, run.theta, num_sealers=1, now_s=0, max_tokens=None)
+            closed = sealer.close_batch(batch, run.theta, num_sealers=1, now_s=0, progress=0, max_tokens=math.inf)
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:
@@ -337,43 +338,3 @@ def test_memory_grows_with_neither_the_batch_nor_the_model(monkeypatch: pytest.M
     measure_peak_bytes(1, 1)  # The first batch of a process also allocates the modules that NumPy imports lazily.
     # One more dense vector would take 2 MB, and keeping one tile of each update 2 MB more.
     assert measure_peak_bytes(8, 16) < measure_peak_bytes(2, 8) + 500_000
-
-
-# --- Guests of different speeds
-
-
-def submit_fast(run: ToyRun, guest: int, speed: float, claim: float) -> Submitted:
-    """Return the update of a guest that has taken `speed` times the steps, and claims `claim` times the tokens."""
-    return run.submit(guest, np.float32(speed**0.5) * run.train())._replace(num_tokens=round(claim * ROUND_TOKENS))
-
-
-def test_a_fast_guest_is_neither_clipped_nor_diluted_by_slow_ones() -> None:
-    run = ToyRun()
-    batch = [*run.submit_all(range(3)), submit_fast(run, 3, speed=9, claim=9)]
-    assert find_factors(run, batch) == pytest.approx([1 / 3] * 4, rel=0.01)
-
-
-@pytest.mark.parametrize("num_liars", [1, 12])
-def test_new_keys_gain_a_bounded_factor_by_claiming_tokens(num_liars: int) -> None:
-    run = ToyRun()
-    run.establish(range(3))
-    liars = [submit_fast(run, 10 + index, speed=100, claim=10**4) for index in range(num_liars)]
-    factors = find_factors(run, [*run.submit_all(range(3)), *liars])
-    assert 10 * factors[-1] / factors[0] == pytest.approx(MAX_NORM_RATIO * MAX_TOKEN_RATIO**0.5, rel=0.1)
-
-
-@pytest.mark.parametrize(("num_late", "share"), [(0, 1.0), (42, 1.0), (43, 0.5), (64, 0.5)])
-def test_matrices_take_shorter_steps_if_two_thirds_of_the_guests_get_their_pools_late(
-    num_late: int, share: float
-) -> None:
-    def find_pool(delays: Sequence[float]) -> np.ndarray:
-        run = ToyRun()
-        start = run.theta
-        run.close([run.submit(guest, delay=delay) for guest, delay in enumerate(delays)])
-        assert run.sealer.remainder is not None
-        return run.theta - start + run.sealer.remainder[:]
-
-    prompt = find_pool([0.0] * 64)
-    late = find_pool([1.0] * num_late + [0.0] * (64 - num_late))
-    np.testing.assert_allclose(late[GAINS], prompt[GAINS], atol=1e-6)
-    np.testing.assert_allclose(late[GAINS.stop :], share * prompt[GAINS.stop :], atol=1e-6)

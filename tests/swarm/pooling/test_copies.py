@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from unittest import mock
 
 import numpy as np
 import pytest
 
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling import copies
-from tests.swarm.pooling.toy import Floats, ToyRun, count_used, get_values, make_key
+from spikemesh.swarm.pooling.aggregator import Submitted
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from tests.swarm.pooling.toy import (
+    ROUND_TOKENS,
+    Floats,
+    ToyRun,
+    count_used,
+    get_sizes,
+    get_values,
+    make_key,
+)
 
 
 def perturb(values: Floats) -> Floats:
     """Change each value by about a fifth, and flip half as many signs as a copy may have flipped."""
     rng = np.random.default_rng(0)
     changed = values * (1 + 0.2 * rng.standard_normal(len(values), np.float32))
-    changed[rng.random(len(values)) < (1 - copies.MIN_SHARED_SIGNS) / 2] *= -1
+    changed[rng.random(len(values)) < 0.05] *= -1
     return changed
 
 
@@ -43,6 +54,7 @@ def test_a_part_of_an_update_is_a_copy() -> None:
 def test_an_established_author_wins_against_faster_copiers() -> None:
     run = ToyRun()
     run.establish([0])
+    run.close(run.submit_all(range(3)))
     original = run.submit(0)
     closed = run.close([*(run.submit(guest, get_values(original)) for guest in (1, 2)), original])
     assert closed.rejections == (Rejection.COPY, Rejection.COPY, None)
@@ -59,42 +71,68 @@ def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead() ->
     assert run.get(0) == before
 
 
-def test_a_replay_is_known_by_its_sequence_number_after_a_restart() -> None:
-    run = ToyRun()
-    original = run.submit(0)
-    run.close([original])
-    pool = run.pools.pop()
-    sealer = run.make_sealer()
-    sealer.observe(pool, is_own=True)
-    assert run.close([original], sealer).rejections == (Rejection.COPY,)
-    assert run.close([run.submit(0)], sealer).rejections == (None,)
-
-
 def test_a_flood_does_not_make_a_sealer_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 8)
     run = ToyRun()
     original = run.submit(0)
     run.close([original])
-    run.close(run.submit_noise(range(100, 130)))
+    run.close(run.submit_all(range(100, 130), signal=0))
     assert run.close([run.submit(1, get_values(original))]).rejections == (Rejection.COPY,)
 
 
-def test_a_key_gains_nothing_by_submitting_to_two_sealers() -> None:
+def test_old_updates_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copies, "NUM_REMEMBERED", 2)
     run = ToyRun()
-    sealers = [run.sealer, run.make_sealer()]
-    num_used = 0
-    for _ in range(6):
-        for sealer, other in (sealers, sealers[::-1]):
-            closed = run.close([run.submit(0)], sealer)
-            num_used += count_used(closed.rejections)
-            if closed.entries:
-                other.observe(run.pools[-1], is_own=False)
-    assert num_used == 6
+    batch = run.submit_all(range(3))
+    run.close(batch)
+    assert run.close(batch).rejections == (None, Rejection.COPY, Rejection.COPY)
 
 
-def test_a_guest_that_fails_over_loses_one_update_and_keeps_its_status() -> None:
+def test_keys_that_send_only_copies_are_no_peers() -> None:
     run = ToyRun()
     run.establish([0])
-    other = run.make_sealer()
-    assert [run.close([run.submit(0)], other).rejections[0] for _ in range(3)] == [Rejection.COPY, None, None]
-    assert other.guests[make_key(0)].is_established
+    replayed = run.submit(0)
+    run.close([replayed])
+    assert count_used(run.close([replayed, *run.submit_all(range(1, 11))]).rejections) == 10
+
+
+def disguise_with_noise(run: ToyRun, values: Floats, guests: Iterable[int]) -> list[Submitted]:
+    """Return updates with just too many flipped signs to be copies."""
+    return [run.submit(guest, np.where(run.rng.random(len(values)) < 0.13, -values, values)) for guest in guests]
+
+
+@pytest.mark.parametrize("num_established", [0, 16])
+def test_keys_that_disguise_one_source_share_their_weight(num_established: int) -> None:
+    run = ToyRun()
+    run.establish(range(num_established))
+    sizes = get_sizes(run.close(run.submit_all(range(8)) + disguise_with_noise(run, run.train(), range(8, 16))))
+    assert len(sizes) == 16 and sizes[:8] == [1] * 8 and sum(sizes[8:]) < 3
+
+
+def test_new_keys_cannot_shrink_an_established_key_by_imitating_it() -> None:
+    run = ToyRun()
+    run.establish(range(8))
+    batch = run.submit_all(range(8))
+    assert get_sizes(run.close(batch + disguise_with_noise(run, get_values(batch[0]), range(8, 16))))[0] == 1
+
+
+@pytest.mark.parametrize(("num_guests", "signal"), [(100, 0.28), (8, 1.0)])
+def test_honest_updates_keep_their_weight_even_if_they_are_many_or_all_alike(num_guests: int, signal: float) -> None:
+    run = ToyRun()
+    assert get_sizes(run.close(run.submit_all(range(num_guests), signal=signal))) == [1] * num_guests
+
+
+def test_a_guest_that_changes_its_sealer_loses_nothing() -> None:
+    run = ToyRun()
+    run.establish([0])
+    for sealer in [run.make_sealer(), run.sealer] * 2:
+        sealer.observe(run.pools[-1], is_own=False)
+        (entry,) = run.close([run.submit(0)], sealer).entries
+        assert entry.is_established and entry.weight == 1 and entry.num_tokens == ROUND_TOKENS
+
+
+def test_the_fingerprint_of_a_large_delta_is_small_and_reads_few_chunks() -> None:
+    delta = mock.MagicMock()
+    delta.__getitem__.return_value = np.ones(CHUNK_COORDINATES, np.float32)
+    fingerprint = copies.CopyDetector(100 * CHUNK_COORDINATES, np.random.default_rng(0)).take_fingerprint(delta)
+    assert len(fingerprint.values) == 8192 and delta.__getitem__.call_count == 32

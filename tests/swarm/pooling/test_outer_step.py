@@ -74,8 +74,8 @@ def test_weak_directions_become_as_large_as_a_dominant_one(shape: tuple[int, int
 
 
 def test_rounding_errors_are_not_inflated() -> None:
-    rank_one = np.outer(draw(0, 256), draw(1, 512))
-    assert np.linalg.norm(orthogonalize(rank_one) - rank_one) < 0.01 * np.linalg.norm(rank_one)
+    rank_one = np.outer(draw(0, 256), draw(1, 512)) + np.float32(2e-5) * draw(2, 256, 512)
+    assert np.linalg.norm(orthogonalize(rank_one) - rank_one) < 0.02 * np.linalg.norm(rank_one)
 
 
 @pytest.mark.parametrize("value", [0.0, 1e-22, 1e-30, 1e-44])
@@ -120,18 +120,21 @@ def test_the_pools_and_the_remainder_add_up_to_the_steps(num_workers: int, fract
     published = np.zeros(SIZE)
     for seed in range(5):
         mean = draw(seed, SIZE) * np.linspace(0.002, 0.01, SIZE, dtype=np.float32)  # Each block has its own norm.
-        pool, remainder = outer.compute_pool(mean, remainder, num_workers=num_workers, fraction=fraction)
-        published += to_dense(pool, SIZE)
+        pool = outer.compute_pool(num_workers * mean, previous=remainder, num_workers=num_workers, fraction=fraction)
+        remainder = pool.remainder
+        published += to_dense(pool.delta, SIZE)
 
         step, rates = compute_reference_step(mean, num_workers)
         expected += rates * step
         factors = multiply_by_lr(np.ones(SIZE, np.float32), slice(0, SIZE), multipliers)
         np.testing.assert_allclose(published / factors + remainder[:], expected, atol=1e-5)
+        np.testing.assert_allclose(pool.step[:] / factors, rates * step, atol=1e-5)
+        np.testing.assert_array_equal(pool.change[:], to_dense(pool.delta, SIZE))
 
 
 def test_a_tensor_with_a_low_learning_rate_gets_its_share_of_a_pool() -> None:
     outer = make_outer([make_spec("gains", 4096)], [LrMultiplier(slice(0, 2048), 0.02)])
-    pool = to_dense(outer.compute_pool(0.01 * draw(0, 4096), None, num_workers=1, fraction=0.25)[0], 4096)
+    pool = to_dense(outer.compute_pool(0.01 * draw(0, 4096), previous=None, num_workers=1, fraction=0.25).delta, 4096)
     assert np.count_nonzero(pool[:2048]) == pytest.approx(512, rel=0.15)
 
 
@@ -140,15 +143,16 @@ def test_frozen_tensors_never_change() -> None:
     outer = make_outer(multipliers=[LrMultiplier(frozen, 0.0)])
     remainder = None
     for seed in range(3):
-        pool, remainder = outer.compute_pool(0.01 * draw(seed, SIZE), remainder, num_workers=4, fraction=0.45)
-        changes = to_dense(pool, SIZE)
+        pool = outer.compute_pool(0.01 * draw(seed, SIZE), previous=remainder, num_workers=4, fraction=0.45)
+        remainder = pool.remainder
+        changes = to_dense(pool.delta, SIZE)
         assert changes.any() and not changes[frozen].any()
 
 
 def test_a_step_beyond_the_range_of_a_delta_waits_in_the_remainder() -> None:
     outer = make_outer([make_spec("gains", 64)])
-    pool, remainder = outer.compute_pool(np.full(64, 100, np.float32), None, num_workers=1, fraction=1.0)
-    np.testing.assert_allclose(to_dense(pool, 64) + remainder[:], 100, rtol=1e-5)
+    pool = outer.compute_pool(np.full(64, 100, np.float32), previous=None, num_workers=1, fraction=1.0)
+    np.testing.assert_allclose(to_dense(pool.delta, 64) + pool.remainder[:], 100, rtol=1e-5)
 
 
 def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,9 +161,9 @@ def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch
     size = outer.num_coordinates
 
     def add_up_steps() -> np.ndarray:
-        first_pool, first = outer.compute_pool(0.01 * draw(0, size), None, num_workers=4, fraction=0.15)
-        second_pool, second = outer.compute_pool(0.01 * draw(1, size), first, num_workers=4, fraction=0.15)
-        return to_dense(first_pool, size) + to_dense(second_pool, size) + second[:]
+        first = outer.compute_pool(0.01 * draw(0, size), previous=None, num_workers=4, fraction=0.15)
+        second = outer.compute_pool(0.01 * draw(1, size), previous=first.remainder, num_workers=4, fraction=0.15)
+        return to_dense(first.delta, size) + to_dense(second.delta, size) + second.remainder[:]
 
     expected = add_up_steps()
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)

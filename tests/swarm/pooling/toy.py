@@ -14,10 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, Selection, SignDelta, WeightsWithDelta, open_delta
-from spikemesh.swarm.codec.signs import GROUP_SIZE
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
-from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.pooling.model import Losses, PoolingModel
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -26,6 +25,13 @@ Floats = npt.NDArray[np.float32]
 EXPONENT = -26
 ROUND_TOKENS = 100
 ROUND_S = 1000.0
+
+UNIT = 2.0**-6
+"""The magnitude of the values in an update of the size 1. A sign delta encodes powers of two exactly."""
+
+SIGNAL = 0.28
+PLATEAU_SIGNAL = 0.012
+"""The gradient's part in an honest update, relative to its noise. These give the top score, and about 0.6."""
 
 BLOCK_SHAPE = (32, 48)
 GAINS = slice(0, 1024)
@@ -55,10 +61,13 @@ def get_values(submitted: Submitted) -> Floats:
 
 
 class ToyRun:
-    """A run whose loss is the mean of `theta ** 2`. Guests are numbered.
+    """A run whose loss has the same shape around the merged weights in every round. Guests are numbered.
 
     Attributes:
         theta: The merged weights [A]. The first quarter are gains, and the rest are the blocks of a matrix.
+        downhill: The negative gradient [A] at the merged weights.
+        curvature: The weight of a step's squared size in the loss.
+        walls: Further directions [A] in which the loss is curved. A step's squared projection on each adds to it.
         pools: The updates that all sealers have published.
         calls: How often the sealers have called each function of the model.
     """
@@ -69,7 +78,10 @@ class ToyRun:
         num_gains = size - num_blocks * block_size
         self.tensors = [make_spec("gains", num_gains), make_spec("matrix", num_blocks, *BLOCK_SHAPE)]
         self.rng = np.random.default_rng(seed)
-        self.theta = self.rng.standard_normal(size, np.float32)
+        self.theta = np.zeros(size, np.float32)
+        self.downhill = self.draw_noise()
+        self.curvature = 0.0
+        self.walls: list[Floats] = []
         self.pools: list[Update] = []
         self.calls = Counter[str]()
         self.now_s = 0.0
@@ -78,27 +90,39 @@ class ToyRun:
 
     def make_sealer(self, **functions: Any) -> Aggregator:
         """Start a sealer that has seen all pools as another's. `functions` replace fields of its `PoolingModel`."""
-        fields: dict[str, Any] = {"compute_gradient": self._compute_gradient, "compare_losses": self._compare_losses}
+        fields: dict[str, Any] = {
+            "compute_gradient": self.compute_gradient,
+            "compare_losses": self.compare_losses,
+            "estimate_change": lambda progress: UNIT * (1 - progress),
+            "round_tokens": ROUND_TOKENS,
+        }
         model = PoolingModel(**fields | functions)
         sealer = Aggregator(model, tensors=self.tensors, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1))
         for pool in self.pools:
             sealer.observe(pool, is_own=False)
         return sealer
 
-    def _compute_gradient(self, theta: Vector) -> Floats:
+    def compute_gradient(self, theta: Vector) -> Floats:
+        """Return a multiple of the gradient [A]."""
         self.calls["gradient"] += 1
-        return theta[:] + self.draw_noise()
+        step = (theta[:] - self.theta) / np.float32(UNIT)
+        return 2 * self.curvature * step + sum(2 * np.mean(wall * step) * wall for wall in self.walls) - self.downhill
 
-    def _compare_losses(self, before: Vector, after: Vector) -> tuple[Any, Any]:
+    def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
         self.calls["losses"] += 1
-        return tuple(np.square(theta[:], dtype=np.float64).reshape(16, -1).mean(1) for theta in (before, after))
+        return [np.full(4, self._compute_loss(theta)) for theta in thetas]
+
+    def _compute_loss(self, theta: Vector) -> float:
+        step = (theta[:] - self.theta) / UNIT
+        rise = self.curvature * np.mean(step**2) + sum(np.mean(wall * step) ** 2 for wall in self.walls)
+        return 10 + float(rise - np.mean(self.downhill * step))
 
     def draw_noise(self) -> Floats:
         return self.rng.standard_normal(len(self.theta), np.float32)
 
-    def train(self) -> Floats:
-        """Return the changes [A] of an honest round, which is a noisy step toward the minimum."""
-        return -0.01 * (self.theta + 2 * self.draw_noise())
+    def train(self, size: float = 1.0, signal: float = SIGNAL) -> Floats:
+        """Return the changes [A] of a round. A `signal` of 0 gives noise, and a negative one goes uphill."""
+        return np.float32(size * UNIT) * np.sign(signal * self.downhill + self.draw_noise())
 
     def submit(self, guest: int, changes: Floats | None = None, *, stride: int = 1, **fields: Any) -> Submitted:
         """Return the next update of `guest`, with the signs of the `changes` [A]. By default it is honest."""
@@ -106,13 +130,13 @@ class ToyRun:
         self._seqs[guest] += 1
         seq = self._seqs[guest]
         delta = SignDelta.from_values(changes, Selection(stride, seq % stride))
-        return Submitted(make_update(make_key(guest), seq=seq, **fields), delta, ROUND_TOKENS)
+        update = make_update(make_key(guest), **{"seq": seq} | fields)
+        return Submitted(update, delta, update.num_tokens)
 
-    def submit_all(self, guests: Iterable[int]) -> list[Submitted]:
-        return [self.submit(guest) for guest in guests]
-
-    def submit_noise(self, guests: Iterable[int]) -> list[Submitted]:
-        return [self.submit(guest, 0.02 * self.draw_noise()) for guest in guests]
+    def submit_all(
+        self, guests: Iterable[int], size: float = 1.0, signal: float = SIGNAL, **fields: Any
+    ) -> list[Submitted]:
+        return [self.submit(guest, self.train(size, signal), **fields) for guest in guests]
 
     def close(
         self,
@@ -121,7 +145,8 @@ class ToyRun:
         *,
         num_members: int = 0,
         num_sealers: int = 1,
-        max_tokens: int | None = None,
+        progress: float = 0.0,
+        max_tokens: float = math.inf,
         after_s: float = ROUND_S,
     ) -> ClosedBatch:
         """Have a sealer close `batch`, and publish its pool. Only that sealer observes the pool.
@@ -133,7 +158,9 @@ class ToyRun:
         self.now_s += after_s
         for index in range(num_members):
             sealer.observe(make_update(b"member %d" % index), is_own=False)
-        closed = sealer.close_batch(batch, self.theta, num_sealers=num_sealers, now_s=self.now_s, max_tokens=max_tokens)
+        closed = sealer.close_batch(
+            batch, self.theta, num_sealers=num_sealers, now_s=self.now_s, progress=progress, max_tokens=max_tokens
+        )
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
             update = make_update(make_key(id(sealer)), seq=len(self.pools) + 1, pool=closed.entries)
@@ -141,10 +168,17 @@ class ToyRun:
             sealer.observe(self.pools[-1], is_own=True)
         return closed
 
+    def find_step(self, batch: Sequence[Submitted], **options: Any) -> Floats:
+        """Close `batch` without an earlier remainder, and return the whole outer step [A]."""
+        self.sealer.clear_remainder()
+        closed = self.close(batch, **options)
+        assert self.sealer.remainder is not None
+        return to_dense(closed.delta, len(self.theta)) + self.sealer.remainder[:]
+
     def establish(self, guests: Iterable[int]) -> None:
         """Have the `guests` train until they are established."""
         guests = list(guests)
-        for _ in range(6):
+        for _ in range(3):
             self.close(self.submit_all(guests))
         assert all(self.get(guest).is_established for guest in guests)
 
@@ -156,21 +190,14 @@ def count_used(rejections: Sequence[Rejection | None]) -> int:
     return sum(rejection is None for rejection in rejections)
 
 
-def count_used_beside_poison(run: ToyRun, guests: Sequence[int], num_batches: int) -> int:
-    """Return how many updates of the `guests` are used if a fresh key poisons each batch, and has the best score."""
+def get_sizes(closed: ClosedBatch) -> list[float]:
+    """Return the size with which each used update is in the pool, by ascending key."""
+    return [entry.weight * entry.size for entry in closed.entries if entry.num_updates]
 
-    def compare_losses(before: Vector, after: Vector) -> tuple[Any, Any]:
-        is_poisoned = not np.array_equal(before[:GROUP_SIZE], after[:GROUP_SIZE])
-        return np.ones(2), np.full(2, 1.0 + is_poisoned)
 
-    run.establish(guests)
-    run.sealer = run.make_sealer(compare_losses=compare_losses)
-    is_harmless = np.arange(len(run.theta)) >= GROUP_SIZE
-    num_used = 0
-    for index in range(num_batches):
-        batch = [run.submit(guest, run.train() * is_harmless) for guest in guests]
-        poison = run.train()
-        poison[:GROUP_SIZE] *= 5
-        batch.append(run.submit(100 + index, poison))
-        num_used += count_used(run.close(batch).rejections[:-1])
-    return num_used
+def get_tokens(closed: ClosedBatch) -> list[int]:
+    return [entry.num_tokens for entry in closed.entries]
+
+
+def measure_size(changes: Floats) -> float:
+    return math.sqrt(np.mean(changes**2)) / UNIT

@@ -26,7 +26,7 @@ from spikemesh.swarm.roles.submitter import MAX_POLL_S, MIN_TRANSFER_PATIENCE_S
 from tests.support.sim import VirtualClock
 from tests.support.sim.disk import MemoryBlobs
 from tests.support.sim.fixtures import make_update, peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from tests.support.sim.guests import PUBLIC_GENESIS, STEP_SIZE, QuadraticModel, SimulatedGuest
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
@@ -68,6 +68,25 @@ def list_pools(node: Node) -> list[Update]:
 
 def find_codes(node: Node) -> set[Code]:
     return {notice.code for notice in find_notices(collect_statistics(node))}
+
+
+@pytest.mark.parametrize(("curvature", "lengths"), [(0.2, []), (2.0, [1 / 16])])
+def test_sealer_warns_if_it_takes_less_than_a_quarter_of_a_step(
+    monkeypatch: pytest.MonkeyPatch, curvature: float, lengths: list[float]
+) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        start = sealer.ledger.theta0[:]
+        monkeypatch.setattr(
+            model, "compute_loss", lambda theta: 1 + curvature * (theta[:] - start).var() / STEP_SIZE**2
+        )
+        guest = await join_guest(mesh, model)
+        await guest.submit()
+        await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=30)
+        notices = mesh.find_events(0, Code.STEP_SHORTENED)
+        assert [notice.fields["length"] for notice in notices if notice.level == "warning"] == lengths
+
+    run_public(scenario)
 
 
 def test_guests_spread_over_the_sealers_and_are_credited() -> None:

@@ -73,6 +73,8 @@ def _list_invalid_pools() -> Iterator[tuple[str, dict[str, Any]]]:
         "name": ("x" * 33, "🧠" * 9, b"x"),
         "reputation": (math.nan, math.inf, 1, None),
         "is_established": (1, None),
+        "size": (-0.5, 2.0**49, math.nan, math.inf, 1, None),
+        "weight": (-0.5, 1.5, math.nan, 1, None),
     }
     for field, values in invalid_values.items():
         for value in values:
@@ -127,7 +129,7 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "float of 32 bits", sign(body[:-1] + b"\xca\x3f\x00\x00\x00")
     unlistable = replace(UPDATE.body, version_vector=b"", seq=1 << 32)
     yield "seq that no version vector can list", sign(msgspec.msgpack.encode(unlistable))
-    yield "too long", sign(body + bytes(30 << 10))
+    yield "too long", sign(body + bytes(35 << 10))
     yield "huge array", sign(b"\xdd\xff\xff\xff\xff" + body[1:])
     yield "huge bytes", sign(body.replace(b"\xc4\x20", b"\xc6\xff\xff\xff\xff", 1))
     yield "deep", sign(body[:-1] + b"\x91" * 700)
