@@ -75,7 +75,8 @@ class Clipped(_Elementwise):
     limit: float
 
     def __getitem__(self, span: slice, /) -> Floats:
-        return np.clip(self.vector[span], -self.limit, self.limit)
+        values: Floats = np.clip(self.vector[span], -self.limit, self.limit)
+        return values
 
 
 @dataclass(frozen=True)
