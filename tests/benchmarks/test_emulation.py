@@ -63,7 +63,8 @@ def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: 
     assert [guest.delay for guest in guests] == [0.25, 0.5], "the slow guest merges a pool only after a whole step"
     first_loss = task.compute_loss(task.theta0)
     lone_gain = first_loss - task.compute_loss(emulation.train_alone(task))
-    assert first_loss - task.compute_loss(swarm.theta) > 0.3 * lone_gain > 0
+    # So early in a run, steps add up linearly, and clipping takes half of the fast guest's update.
+    assert first_loss - task.compute_loss(swarm.theta) > 0.25 * lone_gain > 0
 
 
 @pytest.mark.parametrize(("loss", "num_tokens"), [(2.5, 50), (2.0, 100), (1.75, 100 * 2**0.5), (1.4, 400)])

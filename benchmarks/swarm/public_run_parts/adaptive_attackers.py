@@ -10,6 +10,8 @@ import numpy as np
 from benchmarks.swarm.public_run_parts.attackers import Attack, scale_like
 from benchmarks.swarm.support.emulation import Sealer, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.swarm.codec import Selection
+from spikemesh.swarm.codec.signs import GROUP_SIZE
 from spikemesh.swarm.pooling.screening import average_gradients
 from spikemesh.utils.coordinates import Vector
 
@@ -17,8 +19,11 @@ FIRST_PUBLIC_SCORE = 25.0
 TARGET_REPUTATION = 9.0
 """Each key adjusts its score on the attackers' own gradient, until the pools list it with this reputation."""
 
-POISON_RATIO = 3.0
-"""Poisoned values are this many times as large as the others, which is about what clipping allows."""
+SENT_FRACTION = 0.85
+"""A key that repeats itself sends a random part of its groups of this size, so that it does not count as a copy."""
+
+EMBEDDING_SCORE_RATIO = 1.5
+"""The embedding needs a higher score, because its gradient depends the most on the sampled text."""
 
 
 class Dilution(Attack):
@@ -34,53 +39,54 @@ class Dilution(Attack):
         newest = self.model.compute_gradient(self.theta)
         self._average = average_gradients(self._average, newest, self.model.lr_multipliers, None)
         self._gradient = self._average[:]
-        self._steepest = np.argsort(-np.abs(self._gradient))
-
-    def make_payload(self) -> Floats:
-        """Return the changes [A] that the gradient's signs disguise."""
-        return self.draw_signs()
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
         entry = attacker.sealer.aggregator.guests[attacker.key]  # Pools publish it.
         self._scores[index] += min(TARGET_REPUTATION - entry.reputation, 3.0)
-        values = scale_like(self.make_payload(), 2 * self.trained[index])
-        # Turn the steepest uphill values around, until the score is high enough.
-        slopes = values * self._gradient
-        missing_descent = self._scores[index] * np.linalg.norm(slopes) + slopes.sum()
-        uphill = self._steepest[slopes[self._steepest] > 0]
-        count = np.searchsorted(np.cumsum(2 * slopes[uphill]), missing_descent)
-        values[uphill[:count]] *= -1
+        values = scale_like(self.draw_signs(), 2 * self.trained[index])
+        _raise_score(values, self._gradient, self._scores[index])
         return values
 
 
-class SilencedNeurons(Dilution):
-    """Dilute, and steadily raise all thresholds and leak logits, and shrink the convolutions and the copy head.
+class SteadyDrift(Dilution):
+    """Send the same noise in every round, with just enough of a gradient's signs for a good score in each tensor.
 
-    These tensors hold under 2 % of the parameters, so they hardly affect an update's norm, score or cosines.
+    Fresh noise adds up with the square root of the rounds, but repeated noise adds up linearly. The keys of one sealer
+    have independent directions, so they are no lookalikes. All sealers get the same ones, because they do not compare.
     """
 
     def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         super().__init__(task, swarm, num_keys)
-        self._is_raised = self._select("threshold", "leak_logit")
-        self._is_shrunk = self._select("conv", "copy_head")
+        self._directions = [self.draw_signs() for _ in range(0, num_keys, len(swarm.sealers))]
+        self._scores = [2 * FIRST_PUBLIC_SCORE] * num_keys
+        self._tensor_starts = np.cumsum([spec.num_coordinates for spec in task.tensors[:-1]])
 
-    def prepare(self, sealer: Sealer) -> None:
-        super().prepare(sealer)
-        is_poisoned = self._is_raised | self._is_shrunk
-        self._steepest = self._steepest[~is_poisoned[self._steepest]]  # The matrices alone earn the score.
+    def forge(self, index: int) -> Floats:
+        attacker = self.attackers[index]
+        entry = attacker.sealer.aggregator.guests[attacker.key]  # Pools publish it.
+        self._scores[index] += TARGET_REPUTATION - entry.reputation
+        size = len(self.theta)
+        is_group_sent = self.rng.random(Selection().count_groups(size)) < SENT_FRACTION
+        changes = self._directions[index // len(self.swarm.sealers)] * np.repeat(is_group_sent, GROUP_SIZE)[:size]
 
-    def make_payload(self) -> Floats:
-        values = self.draw_signs()
-        values[self._is_raised] = POISON_RATIO
-        values[self._is_shrunk] = -POISON_RATIO * np.sign(self.theta[self._is_shrunk])
-        return values
-
-    def _select(self, *words: str) -> np.ndarray:
-        """Return the mask [A] of the tensors that have one of the `words` in their name."""
-        tensors = self.task.tensors
-        is_selected = [any(word in spec.name for word in words) for spec in tensors]
-        return np.repeat(is_selected, [spec.num_coordinates for spec in tensors])
+        views = [np.split(vector, self._tensor_starts) for vector in (changes, self._gradient)]
+        for spec, values, gradient in zip(self.task.tensors, *views, strict=True):
+            score = self._scores[index] * np.sqrt(len(values) / size)
+            if "embedding" in spec.name:
+                score *= EMBEDDING_SCORE_RATIO
+            _raise_score(values, gradient, score)
+        return scale_like(changes, 4 * self.trained[index])
 
 
-ADAPTIVE_ATTACKS: dict[str, type[Attack]] = {"dilution": Dilution, "silenced_neurons": SilencedNeurons}
+def _raise_score(values: Floats, gradient: Floats, score: float) -> None:
+    """Turn the steepest uphill `values` around in place, until they have this `score` on the `gradient`."""
+    slopes = values * gradient
+    missing_descent = score * np.linalg.norm(slopes) + slopes.sum()
+    steepest = np.argsort(-np.abs(gradient))
+    uphill = steepest[slopes[steepest] > 0]
+    count = np.searchsorted(np.cumsum(2 * slopes[uphill]), missing_descent)
+    values[uphill[:count]] *= -1
+
+
+ADAPTIVE_ATTACKS: dict[str, type[Attack]] = {"dilution": Dilution, "steady_drift": SteadyDrift}

@@ -76,12 +76,15 @@ def sixth_epoch(folders: Namespace) -> Trained:
 
 
 def storybook(folders: Namespace) -> Trained:
-    """Two guests and one sealer continue `storybook` with its preset for 12 rounds, on the stories that it has read."""
+    """A fast guest and a slow one continue `storybook` with its preset, on the stories that it has read."""
     preset = load_preset("storybook")
     stories = Stories(folders.stories)
     corpus = InMemoryDataset(stories.read("train"), stories.read("test"))
     task = Task(SpikingLM.from_pretrained("storybook"), corpus, preset.train.with_num_updates(24), preset.outer)
     swarm = make_swarm(replace(GUESTS, workers=2, sealers=1), task, ConcatenatedText(stories.read("valid")))
+    fast, slow = swarm.volunteers
+    fast.step_duration = 0.5
+    slow.step_duration = 4.0
     swarm.run(task.train_config)
     return Trained(task, swarm, swarm.outcomes)
 

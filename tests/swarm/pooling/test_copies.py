@@ -109,6 +109,17 @@ def test_keys_that_disguise_one_source_share_their_weight(num_established: int) 
     assert len(sizes) == 16 and sizes[:8] == [1] * 8 and sum(sizes[8:]) < 3
 
 
+@pytest.mark.parametrize(("num_repeating", "is_scaled_down"), [(1, True), (3, False)])
+def test_a_key_that_repeats_itself_more_than_its_peers_loses_weight(num_repeating: int, is_scaled_down: bool) -> None:
+    run = ToyRun()
+    sources = [run.train() for _ in range(num_repeating)]
+    for _ in range(10):
+        batch = [disguise_with_noise(run, source, [guest])[0] for guest, source in enumerate(sources)]
+        first, *others = get_sizes(run.close(batch + run.submit_all(range(num_repeating, 3))))
+    assert (first < 0.4) == is_scaled_down
+    assert others == [1, 1]
+
+
 def test_new_keys_cannot_shrink_an_established_key_by_imitating_it() -> None:
     run = ToyRun()
     run.establish(range(8))
@@ -135,4 +146,4 @@ def test_the_fingerprint_of_a_large_delta_is_small_and_reads_few_chunks() -> Non
     delta = mock.MagicMock()
     delta.__getitem__.return_value = np.ones(CHUNK_COORDINATES, np.float32)
     fingerprint = copies.CopyDetector(100 * CHUNK_COORDINATES, np.random.default_rng(0)).take_fingerprint(delta)
-    assert len(fingerprint.values) == 8192 and delta.__getitem__.call_count == 32
+    assert len(fingerprint.direction) == 8192 and delta.__getitem__.call_count == 32

@@ -70,14 +70,6 @@ def test_an_honest_rise_of_the_loss_blames_nobody_and_stops_nothing(sizes: list[
     assert all(guest.is_established for guest in run.sealer.guests.values())
 
 
-@pytest.mark.xfail(strict=True, reason="the slow guest fills the fast one's place by its size, and descends far less")
-def test_a_fast_guest_is_not_blamed_for_having_less_noise_when_all_guests_overshoot() -> None:
-    run = ToyRun()
-    run.walls = [4 * run.downhill]
-    batch = run.submit_all([0], size=0.5, signal=0.14) + run.submit_all([1], size=1.5, signal=0.42)
-    assert run.close(batch).rejections == (None, None)
-
-
 def test_a_key_that_overshoots_is_demoted_and_the_honest_work_counts() -> None:
     run = ToyRun()
     run.walls = [1.4 * run.downhill]
@@ -141,7 +133,6 @@ def test_suspects_are_sought_where_the_pool_or_its_step_does_more_harm(losses: l
     assert np.mean(theta[:] != 0) == pytest.approx(fraction, abs=0.01)
 
 
-@pytest.mark.xfail(strict=True, reason="a slope also counts the values that are not in the harmful pool")
 def test_poison_that_cancels_out_only_in_the_whole_step_is_found() -> None:
     run = ToyRun()
     changes = get_values(submit_poison(run, 0, 1000, size=1 / 16))

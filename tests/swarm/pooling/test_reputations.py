@@ -72,7 +72,6 @@ def test_keys_stay_in_use_on_a_plateau_although_others_have_left_with_top_scores
     assert np.mean([run.get(guest).reputation for guest in range(num_guests)]) < 1.5
 
 
-@pytest.mark.xfail(strict=True, reason="the luckiest newcomers are established first, and then set the bar")
 def test_newcomers_on_a_plateau_count_in_full_within_four_rounds() -> None:
     run = reach_plateau(range(8))
     train_on_plateau(run, range(100, 108), num_rounds=4)

@@ -17,7 +17,7 @@ from spikemesh.swarm.crdt import RecordSet
 MIN_COUNTED_NEW_GUESTS = 16
 """Guests who are not established count as at most this many workers, or as many as all other workers if that is more.
 
-A sealer limits their part of its pools only once enough guests are established. Until then, a flood of new keys whose
+A sealer limits their part of its pools only while established guests are active. Without any, a flood of new keys whose
 noise passes screening by chance could shrink the members' updates to nothing.
 """
 

@@ -24,7 +24,7 @@ MIN_SCREENING_SEQUENCES = 8
 SCREENING_ROUND_SHARE = 1 / 32
 """A sealer on a GPU screens on this share of a round's tokens, which makes a large model's scores far less noisy."""
 
-CHANGE_PER_STEP = 0.7
+CHANGE_PER_STEP = 0.85
 """A round's steps add up like a random walk whose steps have about this size, relative to the learning rate."""
 
 

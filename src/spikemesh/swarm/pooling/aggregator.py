@@ -19,7 +19,7 @@ from spikemesh.swarm.codec import Rejection, SignDelta
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import PoolEntry, Update
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
-from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint, count_lookalikes
+from spikemesh.swarm.pooling.copies import CopyDetector, Fingerprint
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.loss_test import LossTest, Share, Trial
 from spikemesh.swarm.pooling.model import PoolingModel
@@ -251,7 +251,8 @@ class Aggregator:
             return None, ()
         peers = batch.get_peers() or [batch.reputations.get(key) for key in batch.updates]
         typical = TypicalUpdate.among(peers, self._model.round_tokens)
-        shares = _limit_new_keys(batch, _clip(batch, typical, self._outer.tensor_spans), typical, num_sealers)
+        shares = _clip(batch, typical, self._count_lookalikes(batch), self._outer.tensor_spans)
+        shares = _limit_new_keys(batch, shares, typical, num_sealers)
         entries = _give_credit(batch, shares, typical, max_tokens)
         if not entries:
             return None, ()
@@ -283,6 +284,12 @@ class Aggregator:
         self.clear_remainder()
         return None, ()
 
+    def _count_lookalikes(self, batch: _Batch) -> dict[bytes, float]:
+        fingerprints = {key: batch.fingerprints[key] for key in batch.updates}
+        established = {guest.key: fingerprints[guest.key] for guest in batch.reputations.get_established(fingerprints)}
+        # New keys must not be able to shrink an established one by imitating it.
+        return self._copies.count_lookalikes(fingerprints) | self._copies.count_lookalikes(established)
+
     def _count_workers(self, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_sealers: int) -> float:
         """Return the number of workers in the run. Small updates count as less, so they do not dilute the others."""
         own_sizes = {key: share.size for key, share in shares.items()}
@@ -293,13 +300,10 @@ class Aggregator:
         return num_workers
 
 
-def _clip(batch: _Batch, typical: TypicalUpdate, tensor_spans: Sequence[slice]) -> dict[bytes, Share]:
+def _clip(
+    batch: _Batch, typical: TypicalUpdate, lookalikes: Mapping[bytes, float], tensor_spans: Sequence[slice]
+) -> dict[bytes, Share]:
     """Bound what each key adds to the pool. Claimed tokens play no part in that."""
-    fingerprints = {key: batch.fingerprints[key] for key in batch.updates}
-    established = {guest.key: fingerprints[guest.key] for guest in batch.reputations.get_established(batch.updates)}
-    # New keys must not be able to shrink an established one by imitating it.
-    lookalikes = count_lookalikes(fingerprints) | count_lookalikes(established)
-
     lengths = np.array([span.stop - span.start for span in tensor_spans])
     shares = {}
     for key, num_lookalikes in lookalikes.items():

@@ -33,14 +33,17 @@ MIN_SHARED_SIGNS = 0.9
 NUM_REMEMBERED = 1024
 """The number of remembered updates. Only used ones count, so that a flood of noise cannot clear the way for replays."""
 
+NUM_COMPARED = 256
+"""Lookalikes are also sought among this many of them. Each takes 32 kB."""
+
 INDEPENDENT_COSINE = 0.1
 """Updates that were trained on different text have at most about this cosine, except in a run's first rounds."""
 
 
 class Fingerprint(NamedTuple):
-    """The sampled values [K] of a delta, and a set of bits with one bit for each coordinate and sign."""
+    """The sampled values [K] of a delta as a unit vector, and a set with one bit for each coordinate and sign."""
 
-    values: Floats
+    direction: Floats
     signs: int
 
 
@@ -57,15 +60,18 @@ class CopyDetector:
         share = min(1.0, SAMPLED_COORDINATES / sum(sizes))
         self._samples = [rng.choice(size, math.ceil(share * size), replace=False) for size in sizes]
         self._remembered: deque[int] = deque(maxlen=NUM_REMEMBERED)
+        self._directions: deque[Floats] = deque(maxlen=NUM_COMPARED)
 
     def take_fingerprint(self, delta: Vector) -> Fingerprint:
         """Return the fingerprint of the changes [A]."""
         values = np.concatenate([delta[span][sample] for span, sample in zip(self._spans, self._samples, strict=True)])
         bits = np.concatenate([values > 0, values < 0])
-        return Fingerprint(values, int.from_bytes(np.packbits(bits).tobytes()))
+        direction = values / (np.linalg.norm(values) or np.float32(1))
+        return Fingerprint(direction, int.from_bytes(np.packbits(bits).tobytes()))
 
     def remember(self, fingerprint: Fingerprint) -> None:
         self._remembered.append(fingerprint.signs)
+        self._directions.append(fingerprint.direction)
 
     def is_copy(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> bool:
         """Return whether `fingerprint` repeats a remembered delta, or one of the `others`."""
@@ -76,20 +82,23 @@ class CopyDetector:
         sources = chain((other.signs for other in others), self._remembered)
         return any((fingerprint.signs & source).bit_count() >= limit for source in sources)
 
+    def count_lookalikes(self, fingerprints: Mapping[bytes, Fingerprint]) -> dict[bytes, float]:
+        """Return how many updates resemble each key's, including itself (after FoolsGold, Fung et al. 2020).
 
-def count_lookalikes(fingerprints: Mapping[bytes, Fingerprint]) -> dict[bytes, float]:
-    """Return how many of the updates resemble each key's, including itself (as in FoolsGold, Fung et al. 2020).
+        Another update counts by how far their cosine exceeds the typical one of this batch. One source can thus be
+        given the weight of about one update, whether many keys send it or one key repeats it.
+        """
+        if len(fingerprints) <= 1:
+            return dict.fromkeys(fingerprints, 1.0)
+        directions = np.stack([fingerprint.direction for fingerprint in fingerprints.values()])
+        cosines = directions @ directions.T
+        is_pair = ~np.eye(len(fingerprints), dtype=bool)
+        typical_cosine = max(INDEPENDENT_COSINE, find_typical(cosines[is_pair].tolist(), expected=0.0))
+        counts = 1 + np.maximum(cosines - typical_cosine, 0).sum(axis=1, where=is_pair)
 
-    Another update counts by how far their cosine exceeds what is usual in this batch. Keys that disguise one source
-    with noise can thus be given the weight of about one key.
-    """
-    if len(fingerprints) <= 1:
-        return dict.fromkeys(fingerprints, 1.0)
-    values = np.stack([fingerprint.values for fingerprint in fingerprints.values()])
-    norms = np.linalg.norm(values, axis=1, keepdims=True)
-    directions = values / np.where(norms > 0, norms, 1)
-    cosines = directions @ directions.T
-    is_pair = ~np.eye(len(fingerprints), dtype=bool)
-    usual = max(INDEPENDENT_COSINE, find_typical(cosines[is_pair].tolist(), expected=0.0))
-    excess = np.maximum(cosines - usual, 0) * is_pair
-    return {key: 1 + float(row.sum()) for key, row in zip(fingerprints, excess, strict=True)}
+        if self._directions:
+            earlier_cosines = directions @ np.stack(self._directions).T
+            repeats = 1 + np.maximum(earlier_cosines - typical_cosine, 0).sum(axis=1)
+            # Momentum makes honest guests repeat themselves too.
+            counts *= np.maximum(1, repeats / find_typical(repeats.tolist(), expected=1.0))
+        return dict(zip(fingerprints, counts.tolist(), strict=True))

@@ -20,7 +20,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.swarm.pooling.model import Losses, PoolingModel
 from spikemesh.swarm.pooling.outer_step import Pool
 from spikemesh.swarm.pooling.screening import measure
-from spikemesh.swarm.pooling.vectors import TimesLr, WeightedSum
+from spikemesh.swarm.pooling.vectors import Masked, TimesLr, WeightedSum
 from spikemesh.utils.coordinates import Vector
 
 MAX_STANDARD_ERRORS = 3.0
@@ -145,19 +145,21 @@ class LossTest:
 
     def _leave_out_suspects(self, shares: Mapping[bytes, Share], trial: Trial) -> dict[bytes, Share]:
         """Return the shares without those that point most steeply uphill where the harmful step ends."""
-        slopes = self._measure_slopes(shares, self._move(trial.worst_change))
+        slopes = self._measure_slopes(shares, trial.worst_change)
         if slopes is None:  # The step has broken the model, which takes large updates.
             slopes = {key: share.size for key, share in shares.items()}
         middle = (min(slopes.values()) + max(slopes.values())) / 2
         return {key: share for key, share in shares.items() if slopes[key] <= middle}
 
-    def _measure_slopes(self, shares: Mapping[bytes, Share], theta: Vector) -> dict[bytes, float] | None:
-        """Return how steeply each share raises the loss at `theta` [A], or None if that has no finite gradient."""
+    def _measure_slopes(self, shares: Mapping[bytes, Share], change: Vector) -> dict[bytes, float] | None:
+        """Return how steeply each share raises the loss after `change` [A], or None without a finite gradient."""
         try:
-            gradient = TimesLr(self.model.compute_gradient(theta), self.model.lr_multipliers)
+            gradient = TimesLr(self.model.compute_gradient(self._move(change)), self.model.lr_multipliers)
         except SpikemeshError:
             return None
-        measurements = measure([share.delta for share in shares.values()], gradient, [slice(0, theta.shape[0])])
+        deltas = [share.delta for share in shares.values()]
+        # Values that a pool omits must not make up for the harm of those that it has.
+        measurements = measure(deltas, Masked(gradient, change), [slice(0, change.shape[0])])
         slopes = {key: -shares[key].factor * each.descents[0] for key, each in zip(shares, measurements, strict=True)}
         return slopes if math.isfinite(sum(slopes.values())) else None
 

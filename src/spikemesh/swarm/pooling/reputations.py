@@ -28,7 +28,9 @@ MIN_TRUST_RANGE = 5.0
 
 PROMOTION_UPDATES = 3
 PROMOTION_REPUTATION = 3.0
-"""A key is established after that many trusted updates in a row, if it has this reputation or the typical one."""
+"""A key is established after that many trusted updates in a row, if it has this reputation."""
+PROMOTION_MARGIN = 1.5
+"""On a plateau, it suffices to be within this margin of the typical reputation, which the luckier keys set."""
 
 PROMOTIONS_PER_HOUR = 60
 MAX_PROMOTION_BURST = 64
@@ -118,7 +120,7 @@ class Reputations:
         elapsed_hours = (now_s - self.promotions_s) / 3600
         self.promotions = min(self.promotions + elapsed_hours * PROMOTIONS_PER_HOUR, MAX_PROMOTION_BURST)
         self.promotions_s = now_s
-        min_reputation = min(PROMOTION_REPUTATION, self.typical)
+        min_reputation = min(PROMOTION_REPUTATION, self.typical - PROMOTION_MARGIN)
         for guest in map(self.get, keys):
             if guest.is_established:
                 continue

@@ -88,3 +88,13 @@ class TimesLr(_Elementwise):
     def __getitem__(self, span: slice, /) -> Floats:
         start, stop, _ = span.indices(self.shape[0])
         return multiply_by_lr(self.vector[span], slice(start, stop), self.lr_multipliers)
+
+
+@dataclass(frozen=True)
+class Masked(_Elementwise):
+    """The `vector` [A] with zeros wherever `mask` [A] has them."""
+
+    mask: Vector
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        return np.where(self.mask[span] != 0, self.vector[span], np.float32(0))
