@@ -87,6 +87,7 @@ class Code(StrEnum):
     BATCH_CLOSED = auto()
     HARMFUL_GUESTS = auto()
     STEP_SHORTENED = auto()
+    POOL_WITHHELD = auto()
     POOLING_FAILED = auto()
 
     # Events of buckets

@@ -204,13 +204,14 @@ async def run_node(
             accept_run=accept_run,
             is_serving=True,
         ) as session:
+            duties = "seals, stores and forwards" if session.node.role == "sealer" else "stores and forwards"
             if plan.training is not None and training is None:
                 session.node.is_training = False
-                text = "only its own script can train this run's model, so this node only stores and forwards updates"
+                text = f"only its own script can train this run's model, so this node only {duties} updates"
                 hint = "To train, pass the ticket or folder to `spikemesh.attach` in the run's training script."
                 session.node.events.emit(Notice.warning(Code.NEEDS_TRAINING_SCRIPT, text, hint=hint))
             elif plan.training is None:  # The option is saved, so the user may have passed it long ago.
-                text = "this node does not train, and only stores and forwards updates"
+                text = f"this node does not train, but it {duties} updates"
                 hint = "To train, start it with --train."
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()

@@ -212,6 +212,8 @@ def test_moderation_drops_waiting_work_and_clears_the_remainder(action: str, is_
             "retraction": Retract((first_id,)),
         }
         offload = sealer.context.offload
+        events = []
+        sealer.events._listeners += (events.append,)
 
         async def decide_while_closing(work: Callable[..., Any], *args: Any) -> Any:
             result = await offload(work, *args)
@@ -238,5 +240,6 @@ def test_moderation_drops_waiting_work_and_clears_the_remainder(action: str, is_
         assert await attacker.wait_for_outcomes([record]) == [expected]
         assert run.count_pooled(record.body.signer) == (expected is None)
         assert (aggregator.remainder is None) == (expected is not None)
+        assert any("withheld a pool, because a ban" in str(event) for event in events) == is_closing
 
     run_public(scenario)

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from spikemesh.notices import Code
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
+from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
-from spikemesh.swarm.crdt.moderation import AddSealer
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_ROUND_S
 from spikemesh.swarm.roles import guest_queue
@@ -89,6 +90,19 @@ def test_sealer_warns_if_it_takes_less_than_a_quarter_of_a_step(
     run_public(scenario)
 
 
+def test_sealer_says_that_the_loss_test_withheld_a_pool(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        start = sealer.ledger.theta0[:]
+        monkeypatch.setattr(model, "compute_loss", lambda theta: 1 + 1e9 * (theta[:] - start).var() / STEP_SIZE**2)
+        guest = await join_guest(mesh, model)
+        await guest.submit()
+        await mesh.wait_until(lambda: bool(mesh.find_events(0, Code.POOL_WITHHELD)), timeout_s=30)
+        assert "loss test" in str(mesh.find_events(0, Code.POOL_WITHHELD)[0])
+
+    run_public(scenario)
+
+
 def test_guests_spread_over_the_sealers_and_are_credited() -> None:
     async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
         first = await mesh.join(0, pooling=model.pooling)
@@ -109,7 +123,7 @@ def test_guests_spread_over_the_sealers_and_are_credited() -> None:
             assert {entry.key for pool in pools for entry in pool.pool or ()} == own_guests != set()
         for guest in guests:
             stats = collect_statistics(guest.node)
-            assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 5)
+            assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 30)
             assert stats.num_trained_updates == 5 * len(guests)
             assert stats.guest.is_established and not guest.node.ledger.outbox.unsent
             assert not find_notices(stats)
@@ -124,7 +138,15 @@ def test_guests_spread_over_the_sealers_and_are_credited() -> None:
         await mesh.clock.sleep(0.1)
         assert all(first.context.is_established(guest.node.id) for guest in guests)
 
-    run_public(scenario)
+        guests[1].node.submitter.sent.last_reason = Rejection.FINISHED
+        assert not collect_statistics(guests[1].node).guest.last_reason, "the budget is not spent now"
+
+        await mesh.decide(BanKey(guests[0].node.id))
+        stats = collect_statistics(first)
+        assert (stats.pooling.num_established, stats.num_tokens, stats.num_merged_tokens) == (3, 90, 120)
+        assert [worker.id for worker in stats.workers if worker.is_banned] == [guests[0].node.id.hex()]
+
+    run_public(scenario, make_budget_genesis(10**6, PUBLIC_GENESIS))
 
 
 @pytest.mark.parametrize("closing_s", [0.0, 7.0])

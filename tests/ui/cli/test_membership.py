@@ -177,8 +177,9 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
     add_update(RunFolder(folder), 1, make_noise(RunFolder(folder), 1e-4, 1), num_tokens=500)
     code, out, err = run("admin", "budget", folder, "500")
     assert code != 0 and "no worker trains any further" in out and "--yes" in err and read_budget() == 1_500_000
-    assert run("admin", "budget", folder, "501")[0] == 0 and read_budget() == 501
-    assert run("admin", "budget", folder, "500", "--yes")[0] == 0 and read_budget() == 500
+    for tokens, options in ((501, []), (500, ["--yes"])):
+        code, out, _ = run("admin", "budget", folder, str(tokens), *options)
+        assert code == 0 and read_budget() == tokens and out.count("that leaves the run") == 1
 
 
 def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(

@@ -135,6 +135,19 @@ def test_output_wraps_without_truncation(
     assert "was 2 records behind" in " ".join(output.split()) and "you 75 %" in output and "█▁" in output
 
 
+def test_banned_tokens_count_in_the_shares_and_are_explained(node: RunFolder, run: Run) -> None:
+    workers = (
+        WorkerShare(id="0" * 64, num_updates=1, num_tokens=600),
+        WorkerShare(id=AUTHOR, num_updates=1, num_tokens=400, is_banned=True),
+    )
+    stats = msgspec.structs.replace(
+        make_statistics(), workers=workers, num_tokens=600, num_banned_tokens=400, budget_tokens=800
+    )
+    node.write_statistics(stats)
+    output = " ".join(run("status", node.path)[1].split())
+    assert "you 60 %" in output and "(banned) 40 %" in output and "400 tokens from banned keys" in output
+
+
 def test_only_guests_that_are_still_refused_are_listed(node: RunFolder, run: Run) -> None:
     guests = tuple(
         ScreenedGuest(id=AUTHOR, name=name, reputation=1, num_rejected=5, reason="empty", is_current=name == "mallory")

@@ -132,7 +132,7 @@ def _describe_run(run: MergedWeights) -> str:
         f"- Run ID: `{compute_run_id(run.genesis).hex()}`",
         f"- Digest: `{run.digest.hex()}`",
         f"- Updates: {run.num_updates:,}",
-        f"- Tokens: {run.records.num_tokens:,}",
+        f"- Tokens: {run.records.num_merged_tokens:,}",
     ]
     return "\n".join(lines)
 

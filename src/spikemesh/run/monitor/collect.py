@@ -22,6 +22,7 @@ from spikemesh.run.monitor.statistics import (
     WorkerShare,
     describe_curve,
 )
+from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import derive_pool_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -52,7 +53,12 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     proof = node.context.proof
     invite = None if proof is None else roster.invites.get(proof.invite)
     workers = [
-        WorkerShare(id=key.hex(), num_updates=count, num_tokens=records.count_credit(key).num_tokens)
+        WorkerShare(
+            id=key.hex(),
+            num_updates=count,
+            num_tokens=records.count_credit(key).num_tokens,
+            is_banned=key in roster.banned,
+        )
         for key, count in records.counts.items()
     ]
     top_workers = heapq.nlargest(
@@ -84,6 +90,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_own_updates=records.counts.get(node.id, 0),
         num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,
+        num_banned_tokens=records.num_banned_tokens,
         budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
         validation_curve=describe_curve(records.curve),
@@ -129,6 +136,7 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
     credit = records.count_credit(node.id)
     entry = records.guests.get(node.id)
     sent = node.submitter.sent
+    has_run_resumed = sent.last_reason == Rejection.FINISHED and not records.is_budget_spent
     return GuestStatistics(
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
@@ -136,7 +144,7 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
         num_submitted=sent.num_submitted,
         num_unused=sent.num_unused,
         num_unused_in_a_row=sent.num_unused_in_a_row,
-        last_reason=str(sent.last_reason or ""),
+        last_reason="" if has_run_resumed else str(sent.last_reason or ""),
     )
 
 
@@ -167,7 +175,7 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
     reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
     return PoolingStatistics(
         num_guests=len(guests),
-        num_established=sum(entry.is_established for entry in guests.values()),
+        num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
         num_queued=pooler.queue.num_updates,
         num_pools=num_sealed + num_unsealed,
         num_recent=log.recent.total(),

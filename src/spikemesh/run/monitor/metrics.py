@@ -27,8 +27,9 @@ def list_metrics(stats: NodeStatistics) -> list[Metric]:
 def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, str]]:
     yield "merged_updates", stats.num_trained_updates, "Updates in the merged model."
     yield "merged_own_updates", stats.num_own_updates, "Updates in the merged model that this node trained."
-    yield "merged_tokens", stats.num_tokens, "Tokens that the workers of the merged updates report."
-    yield "run_budget_tokens", stats.budget_tokens, "Merged tokens at which training ends."
+    yield "merged_tokens", stats.num_merged_tokens, "Tokens that the workers of the merged updates report."
+    yield "run_progress_tokens", stats.num_tokens, "Merged tokens without those of banned keys."
+    yield "run_budget_tokens", stats.budget_tokens, "Progress in tokens at which training ends."
     yield "merged_workers", stats.num_workers, "Nodes with an update in the merged model."
     yield "peers_reachable", stats.num_peers, "Peers that this node can reach."
     yield "peers_diverged", stats.num_diverged, "Peers with the same updates as this node but other weights."

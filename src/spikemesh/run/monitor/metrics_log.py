@@ -43,6 +43,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         index: The number of samples that were ever taken before this one.
+        num_tokens: The merged tokens, including those of banned keys, as in the validation curve.
         loss: The training loss, before it is scaled to its unit. None unless training.
         held_out_loss: The merged model's held-out loss when it was last measured, also unscaled. None while paused.
     """
@@ -74,7 +75,7 @@ class MetricsLogWriter:
             time_s=round(stats.time_s, 2),
             num_starts=stats.num_starts,
             digest=stats.digest[:ID_DIGITS],
-            num_tokens=stats.num_tokens,
+            num_tokens=stats.num_merged_tokens,
             sent_bytes=stats.sent_bytes,
             received_bytes=stats.received_bytes,
             loss=worker.loss if worker and worker.state == "training" else None,

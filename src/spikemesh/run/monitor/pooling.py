@@ -35,7 +35,7 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_unused: int = 0
     num_unused_in_a_row: int = 0
     last_reason: str = ""
-    """Why the last unused update was not used. It is a key of `REASONS`."""
+    """Why the last unused update was not used, as a key of `REASONS`. "finished" is cleared if the run resumes."""
 
 
 class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,8 +117,9 @@ REASONS = {
         "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",
     ),
     "withheld": Reason(
-        "the sealer could not publish its pool, or even a tiny part of that pool raised the loss sharply",
-        "If this goes on, tell the run's admin.",
+        "the sealer withheld the whole pool. Usually the admin has just banned another node or removed updates. "
+        "More rarely, the pool failed the sealer's checks",
+        "If this goes on, tell the run's admin. The sealer's log has the cause.",
     ),
     "lost": Reason(
         "a sealer has taken it, but no pool with it has arrived",

@@ -126,6 +126,7 @@ class WorkerShare(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     num_updates: int
     num_tokens: int = 0
+    is_banned: bool = False
 
 
 class WorkerStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -266,7 +267,9 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_own_tokens: int = 0
     """This node's credit: the tokens of its updates that count, over the whole run."""
     num_tokens: int = 0
-    """The run's progress: the number of tokens in the updates that count, as their workers report it."""
+    """The run's progress: the merged tokens as their workers report them, without those of banned keys."""
+    num_banned_tokens: int = 0
+    """The tokens of banned keys, which are in the model but do not count toward the budget."""
     budget_tokens: int | None = None
     """The number of tokens at which training ends. None if the workers' own loops decide when to stop."""
     validation_curve: tuple[ValidationPoint, ...] = ()
@@ -343,6 +346,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     unreachable_relay: str = ""
     """The name of this node's relays if it needs them and cannot reach any, or else ""."""
     uses_public_relays: bool = False
+
+    @property
+    def num_merged_tokens(self) -> int:
+        """The number of tokens that the merged model was trained on, including those of banned keys."""
+        return self.num_tokens + self.num_banned_tokens
 
     @property
     def progress(self) -> float:

@@ -194,7 +194,8 @@ class Pooler:
                 self._schedule.record_closing()
             elif self._screening is not None and self._context.is_sealer:
                 self._screening.aggregator.skip_round()
-            elif not self._context.is_sealer:  # The admin has removed this sealer, so its batch would wait forever.
+            elif batch and not self._context.is_sealer:  # The batch would wait forever.
+                self._report_withheld("the admin has removed this node as a sealer")
                 for queued in batch:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
             self.queue.end_closing()
@@ -214,13 +215,17 @@ class Pooler:
             if not self._has_batch_failed:
                 self._has_batch_failed = True
                 return False
+            self._report_withheld("screening its updates failed twice")
         else:
             rejections = closed.rejections
+            if Rejection.WITHHELD in rejections:
+                self._report_withheld("it failed the loss test: even its shortest step raised the loss sharply")
             if closed.step_length < MIN_QUIET_STEP_LENGTH:
                 context.events.emit(_describe_short_step(closed.step_length))
             if closed.entries:
                 has_published = await context.admission.change(self._publish, closed, replica.records)
                 if not has_published:
+                    self._report_withheld(self._find_reason_to_withhold() or "this node's ledger did not accept it")
                     await context.offload(screening.aggregator.clear_remainder)
 
         self._has_batch_failed = False
@@ -244,7 +249,7 @@ class Pooler:
         context = self._context
         ledger = context.ledger
         records = ledger.records
-        if self._read_moderation() != self._moderation or records.is_budget_spent:
+        if self._find_reason_to_withhold() is not None:
             return False
         pool_key = derive_pool_key(context.identity.id)
         seq = records.find_max_seq(pool_key) + 1
@@ -267,6 +272,20 @@ class Pooler:
         )
         record = sign_record(update, context.identity.private_key)
         return bool(ledger.insert([record], {update.delta_hash: closed.delta}))
+
+    def _find_reason_to_withhold(self) -> str | None:
+        """Return what has ruled out the pool since its batch began to close, if anything."""
+        moderation = self._read_moderation()
+        if moderation.num_discarded > self._moderation.num_discarded:
+            return "this sealer's earlier pools were discarded after a partition"
+        if moderation != self._moderation:
+            return "a ban, rollback or other moderation arrived while it was being computed"
+        if self._context.ledger.records.is_budget_spent:
+            return "the run's budget is spent"
+        return None
+
+    def _report_withheld(self, reason: str) -> None:
+        self._context.events.emit(Notice.info(Code.POOL_WITHHELD, f"withheld a pool, because {reason}", reason=reason))
 
     def _report_outage(self, error: BaseException) -> None:
         reason = str(error) or "out of memory"

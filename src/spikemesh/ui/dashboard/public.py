@@ -153,6 +153,7 @@ class PublicPage:
                 "join_command": " ".join(["spikemesh", "join", self._ticket, *self._join_options]),
                 "is_running": is_running,
                 "num_tokens": records.num_tokens,
+                "num_banned_tokens": records.num_banned_tokens,
                 "budget_tokens": records.budget_tokens,
                 "workers": workers,
                 "num_other_workers": num_other_workers,

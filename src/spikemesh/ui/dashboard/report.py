@@ -47,6 +47,7 @@ SHAREABLE_EVENTS = frozenset(
         Code.PAUSED_FOR_SEALER,
         Code.PEER_CONNECTED,
         Code.PEER_DIVERGED,
+        Code.POOL_WITHHELD,
         Code.RECORD_REJECTED,
         Code.REMOVAL_LOST,
         Code.RESET_PENDING,

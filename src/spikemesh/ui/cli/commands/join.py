@@ -166,7 +166,7 @@ def join(
         ),
     ] = None,
     train: Annotated[
-        bool | None, _option(COMPUTE, "With --no-train, the node only stores and forwards updates. Default: --train.")
+        bool | None, _option(COMPUTE, "With --no-train, the node still stores and forwards updates. Default: --train.")
     ] = None,
     only_idle: Annotated[
         bool | None, _option(SCHEDULE, "Train only while other programs are using neither the CPU nor the GPU.")
@@ -247,9 +247,9 @@ def join(
 ) -> None:
     """Join a run and train with other workers.
 
-    This starts a node, which trains in rounds of a fixed number of steps. After each round, the node sends
-    its weight update to the other nodes (its peers) and merges their updates into its model. End it with Ctrl-C or
-    `spikemesh stop`, and run the same command again to resume.
+    This starts a node, which trains in rounds. After each round, the node sends its weight update to the other nodes
+    (its peers) and merges their updates into its model. End it with Ctrl-C or `spikemesh stop`, and run the same
+    command again to resume.
 
     Options for data, compute, schedule, network, TensorBoard and the page are saved in the node's folder and reused on
     later starts. Use `spikemesh config FOLDER` to show or reset them.

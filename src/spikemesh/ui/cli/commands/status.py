@@ -116,6 +116,9 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "digest", stats.digest
     if stats.budget_tokens is not None:
         yield "progress", _describe_progress(stats, is_running=is_running)
+        if stats.num_banned_tokens:
+            banned = format_tokens(stats.num_banned_tokens)
+            yield "", f"the model also has {banned} tokens from banned keys, which do not count toward the budget"
     yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
     if stats.guest is not None:
         yield from _build_guest_rows(stats.guest)
@@ -149,9 +152,11 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
         shares = []
         for worker in stats.workers[:MAX_WORKERS]:
             name = names.get(worker.id, worker.id[:10])
+            if worker.is_banned:
+                name += " (banned)"
             # All guests send one update per round, so only tokens show their work. An attached loop may count none.
-            if worker.num_tokens and stats.num_tokens:
-                share = worker.num_tokens / stats.num_tokens
+            if worker.num_tokens and stats.num_merged_tokens:
+                share = worker.num_tokens / stats.num_merged_tokens
             else:
                 share = worker.num_updates / stats.num_trained_updates
             shares.append(f"{name} {format_percent(share, 0)}")

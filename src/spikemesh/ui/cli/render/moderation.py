@@ -42,9 +42,7 @@ def format_time_since(time_s: float) -> str:
 
 def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
     """Show a preview and return whether to sign. A new sealer or a budget that is not spent is signed at once."""
-    has_tokens_left = preview.budget_tokens is not None and preview.num_tokens < preview.budget_tokens
-    is_harmless = preview.added_sealers or (preview.old_budget_tokens and has_tokens_left)
-    if is_harmless and not dry_run:
+    if _is_harmless(preview) and not dry_run:
         return True
     will_ask = not dry_run and not yes
     if not (dry_run and as_json):
@@ -83,6 +81,11 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
             "change never takes effect"
         )
     return f"signed; no other member has it yet. It spreads while {command} is running"
+
+
+def _is_harmless(outcome: Outcome) -> bool:
+    has_tokens_left = outcome.budget_tokens is not None and outcome.num_tokens < outcome.budget_tokens
+    return bool(outcome.added_sealers or (outcome.old_budget_tokens and has_tokens_left))
 
 
 def _describe_preview(preview: Outcome) -> Iterator[str]:
@@ -193,10 +196,10 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"if those keys belong to the same person, also run: {command}"
     if outcome.num_returned_tokens:
         yield f"returned {outcome.num_returned_tokens:,} tokens to the budget"
-        yield from _describe_remaining(outcome)
     if outcome.old_budget_tokens:
         yield f"changed {_describe_budget_change(outcome)}"
-        yield from _describe_remaining(outcome)
+        if _is_harmless(outcome):  # Otherwise the preview has said this.
+            yield from _describe_remaining(outcome)
     if outcome.added_sealers:
         yield f"named the sealer {', '.join(outcome.added_sealers)}"
     if outcome.removed_sealers:

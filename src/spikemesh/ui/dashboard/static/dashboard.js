@@ -91,8 +91,9 @@ function showNode() {
     node.loss_unit.symbol,
     measured !== state.metrics_log.at(-1) && `at ${formatTime(measured?.time_s)}`,
   ];
+  const counted = numbers.num_banned_tokens ? `without banned keys: ${formatCount(numbers.num_tokens)} ` : "";
   const tokensDetail = [
-    numbers.budget_tokens && `of ${formatCount(numbers.budget_tokens)}`,
+    numbers.budget_tokens && `${counted}of ${formatCount(numbers.budget_tokens)}`,
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
   const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_pools ?? 0) + (numbers.num_pooled_updates ?? 0);
@@ -104,9 +105,9 @@ function showNode() {
       formatLoss(measured.held_out_loss * node.loss_unit.scale),
       lossDetail.filter(Boolean).join(" "),
     ],
-    (numbers.num_tokens || numbers.budget_tokens) && [
+    (countMergedTokens(numbers) || numbers.budget_tokens) && [
       "Merged tokens",
-      formatCount(numbers.num_tokens),
+      formatCount(countMergedTokens(numbers)),
       tokensDetail.filter(Boolean).join(", "),
     ],
     ["Merged updates", whole.format(numTrainedUpdates), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
@@ -164,12 +165,16 @@ function showLoss(samples) {
   setText("loss-title", node.loss_unit.name ? `Loss in ${node.loss_unit.name}` : "Loss");
   setText("loss-note", hasLoss ? explanation : `No loss has been recorded. ${why}`);
   byId("loss-charts").hidden = !hasLoss;
-  byId("loss-by-tokens").parentElement.hidden = !node.numbers.num_tokens;
+  byId("loss-by-tokens").parentElement.hidden = !countMergedTokens(node.numbers);
   charts.byTime.show(rowsOverTime(samples, getLosses));
   const lastOfEach = keepAscending(samples.map((sample) => [sample.num_tokens, sample])).map(([, sample]) => sample);
   charts.byTokens.show(
     lastOfEach.map((sample, index) => [sample.num_tokens, ...getLosses(sample, lastOfEach[index - 1])]),
   );
+}
+
+function countMergedTokens(numbers) {
+  return (numbers.num_tokens ?? 0) + (numbers.num_banned_tokens ?? 0);
 }
 
 function showAgreement(samples) {

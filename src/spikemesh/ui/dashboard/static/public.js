@@ -34,9 +34,10 @@ function showProgress() {
   setText("hint", advice);
   const fraction = Math.min(1, run.num_tokens / run.budget_tokens);
   byId("progress").value = fraction;
+  const banned = run.num_banned_tokens ? `plus ${formatCount(run.num_banned_tokens)} from banned keys` : undefined;
   showFacts("totals", [
     ["Progress", formatPercent(fraction)],
-    ["Tokens trained", `${formatCount(run.num_tokens)} of ${formatCount(run.budget_tokens)}`],
+    ["Tokens trained", `${formatCount(run.num_tokens)} of ${formatCount(run.budget_tokens)}`, banned],
     ["Volunteers so far", whole.format(run.workers.length + run.num_other_workers)],
     ["Updated", formatTime(frozenS)],
   ]);
