@@ -45,7 +45,8 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, PoolEntry, Record, Update
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import REST_RATIO

@@ -26,7 +26,8 @@ from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta, read_signs
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.sealer_choice import SealerChoice
 from spikemesh.utils.files.scratch import Blob

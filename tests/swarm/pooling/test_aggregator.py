@@ -19,7 +19,8 @@ from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta, sign_
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.codec.signs import STRIDES
 from spikemesh.swarm.pooling import aggregator, outer_step
-from spikemesh.swarm.pooling.aggregator import ClosedBatch, Submitted
+from spikemesh.swarm.pooling.aggregator import ClosedBatch
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
 from spikemesh.utils.files import scratch
 from tests.swarm.codec.examples import KEY, POOL

@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling import copies
-from spikemesh.swarm.pooling.aggregator import Submitted
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from tests.swarm.pooling.toy import (
     ROUND_TOKENS,

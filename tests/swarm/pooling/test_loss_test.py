@@ -12,7 +12,7 @@ import pytest
 from spikemesh.errors import SpikemeshError
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.codec.signs import GROUP_SIZE
-from spikemesh.swarm.pooling.aggregator import Submitted
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.utils.coordinates import LrMultiplier
 from tests.swarm.pooling.toy import (
     GAINS,
@@ -187,8 +187,8 @@ def test_a_suspect_is_blamed_only_if_the_others_clearly_do_far_less_harm(others:
     [
         ([[1.001] * 4], 1),
         ([[3.0, 0.1, 2.0, 0.1]], 1),
-        ([[1.003] * 4, [1.001] * 4], 1 / 2),
-        ([[1.01] * 4], 1 / 4),
+        ([[1.003] * 4], 1 / 2),
+        ([[1.03] * 4] * 2 + [[1.01] * 4], 1 / 4),
         ([[1.03] * 4] * 3 + [[1.01] * 4], 1 / 16),
         ([[1.03] * 4] * 4 + [[1.01] * 4], 1 / 64),
     ],

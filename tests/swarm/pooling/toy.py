@@ -15,7 +15,8 @@ import numpy.typing as npt
 
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, Selection, SignDelta, WeightsWithDelta, open_delta
 from spikemesh.swarm.crdt import PoolEntry, Update
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.swarm.pooling.model import Losses, PoolingModel
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob

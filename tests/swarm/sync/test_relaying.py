@@ -136,7 +136,7 @@ def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch
             swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
             for guest in slowest:
                 swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
-            await asyncio.sleep(3 * ROUND_S)
+            await asyncio.sleep(4 * ROUND_S)  # A first update misses its batch, and three establish a key.
             before = swarm.sealers[0].ledger.records.counts
             await asyncio.sleep(3 * ROUND_S)
             after = swarm.sealers[0].ledger.records.counts

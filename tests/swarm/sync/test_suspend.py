@@ -52,6 +52,9 @@ class SuspendableTime:
     def perf_counter(self) -> float:
         return asyncio.get_running_loop().time()
 
+    def time(self) -> float:
+        return self.clock_gettime(self.CLOCK_BOOTTIME)
+
     def clock_gettime(self, _number: int) -> float:
         return self.perf_counter() + self._slept_s
 

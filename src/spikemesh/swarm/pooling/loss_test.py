@@ -27,8 +27,9 @@ MAX_STANDARD_ERRORS = 3.0
 MAX_RISE = 0.002
 """A pool is harmful if it raises the loss by more than this many standard errors, and by more than this fraction."""
 
-SHORTER_STEPS = ((1 / 2, MAX_RISE), (1 / 4, 0.02), (1 / 16, 0.02), (1 / 64, 0.02))
-"""The lengths to try if nobody is at fault, each with the rise that it may cause. A rising loss must not stop a run."""
+SHORTER_STEPS = (1 / 2, 1 / 4, 1 / 16, 1 / 64)
+MAX_SHORTENED_RISE = 0.02
+"""The lengths to try if nobody is at fault, and the rise that they may cause. A rising loss must not stop a run."""
 
 MAX_SEARCHES = 3
 """How often further suspects are left out, in case the first were only a decoy."""
@@ -137,9 +138,9 @@ class LossTest:
 
     def shorten(self, shares: Mapping[bytes, Share]) -> Trial | None:
         """Return the longest of the `SHORTER_STEPS` that may be published, if there is one."""
-        for length, max_rise in SHORTER_STEPS:
+        for length in SHORTER_STEPS:
             trial = self.try_pool(shares, length=length)
-            if not trial.rise.exceeds(max_rise):
+            if not trial.rise.exceeds(MAX_SHORTENED_RISE):
                 return trial
         return None
 

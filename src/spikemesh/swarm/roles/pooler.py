@@ -22,7 +22,8 @@ from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import Receipt, Rejection, Submission, decode_record, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch, Submitted
+from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
+from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.guest_queue import GuestQueue, QueuedUpdate, find_rejection
 from spikemesh.swarm.roles.schedule import Schedule, get_max_update_tokens
