@@ -3,7 +3,7 @@
 The parts are:
 
     attacks      the speedup of 16 emulated guests while 16 further keys attack (an hour)
-    majority     the same with 64 attacking keys, for the worst attacks (15 minutes)
+    majority     the same with 64 attacking keys, for the attack that repeats its noise (10 minutes)
     two_guests   the same with two guests, one sealer and one attacker (10 minutes)
     honest_work  the share of honest tokens that sealers use where screening is hardest (20 minutes)
     flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)

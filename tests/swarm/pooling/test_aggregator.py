@@ -18,7 +18,7 @@ from spikemesh.errors import DataUnavailable, SpikemeshError
 from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta, sign_record
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.codec.signs import STRIDES
-from spikemesh.swarm.pooling import aggregator, outer_step
+from spikemesh.swarm.pooling import outer_step
 from spikemesh.swarm.pooling.aggregator import ClosedBatch
 from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
@@ -233,7 +233,7 @@ def test_the_largest_claims_can_be_signed_at_the_learning_rate_zero() -> None:
 
 
 def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aggregator, "MAX_POOL_ENTRIES", 4)
+    monkeypatch.setattr("spikemesh.swarm.pooling.batch.MAX_POOL_ENTRIES", 4)
     run = ToyRun()
     run.establish(range(3))
     for _ in range(4):

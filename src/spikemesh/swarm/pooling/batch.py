@@ -86,7 +86,8 @@ def clip(
             batch.reject(key, Rejection.LOW_REPUTATION)
             continue
         # Scaling a tensor down is the same as lowering its learning rate.
-        multipliers = [LrMultiplier(tensor_spans[index], factors[index]) for index in np.flatnonzero(factors < 1)]
+        scaled = np.flatnonzero(factors < 1).tolist()
+        multipliers = [LrMultiplier(tensor_spans[index], factors[index]) for index in scaled]
         delta = Clipped(TimesLr(batch.updates[key].delta, multipliers), MAX_VALUE_RATIO * max_rms)
         shares[key] = Share(delta, 1.0, size)
     return shares

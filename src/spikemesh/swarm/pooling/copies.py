@@ -66,7 +66,7 @@ class CopyDetector:
         """Return the fingerprint of the changes [A]."""
         values = np.concatenate([delta[span][sample] for span, sample in zip(self._spans, self._samples, strict=True)])
         bits = np.concatenate([values > 0, values < 0])
-        direction = values / (np.linalg.norm(values) or np.float32(1))
+        direction = np.divide(values, np.linalg.norm(values) or 1, dtype=np.float32)
         return Fingerprint(direction, int.from_bytes(np.packbits(bits).tobytes()))
 
     def remember(self, fingerprint: Fingerprint) -> None:
