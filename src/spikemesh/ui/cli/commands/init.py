@@ -231,8 +231,10 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if request.public:
         text = saved.eval_data or f"random parts of {saved.data or dataset.name or 'the standard library'}"
         print(f"the run is public. Your node will screen guests' updates on {escape_name(text)} (see --eval-data)")
-        command = "spikemesh plan --public --preset PRESET --workers GUESTS --tokens-per-s SPEED"
-        print(f"to see how many sealers it needs: {command}")
+        print(
+            "to see how many sealers it needs: "
+            "spikemesh plan --public --preset PRESET --workers GUESTS --tokens-per-s SPEED"
+        )
         print("to measure SPEED on a typical guest's machine: spikemesh doctor --bench --preset PRESET")
     data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
