@@ -95,13 +95,13 @@ REASONS = {
     "banned": Reason("the admin has banned this node", "Ask the run's admin why."),
     "rolled back": Reason(
         "the model that it was trained on has been discarded",
-        "Training continues on the current model. If this goes on, check that this node reaches its peers.",
+        "Training continues on the current model. If this continues, check that this node reaches its peers.",
     ),
     "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
     "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
     "copy": Reason(
         "it repeats an update that the run already has",
-        "If this goes on, check that no other node trains on the same text with the same seed.",
+        "If this continues, check that no other node trains on the same text with the same seed.",
     ),
     "low reputation": Reason(
         "this node's recent updates do not lower the loss on the sealer's data",
@@ -119,11 +119,11 @@ REASONS = {
     "withheld": Reason(
         "the sealer withheld the whole pool. Usually the admin has just banned another node or removed updates. "
         "More rarely, the pool failed the sealer's checks",
-        "If this goes on, tell the run's admin. The sealer's log has the cause.",
+        "If this continues, tell the run's admin. The sealer's log has the cause.",
     ),
     "lost": Reason(
         "a sealer has taken it, but no pool with it has arrived",
-        "The sealer may have stopped. If this goes on, check your network, and tell the run's admin.",
+        "The sealer may have stopped. If this continues, check your network, and tell the run's admin.",
     ),
 }
 """The words for each `Rejection`."""
