@@ -41,9 +41,6 @@ LATENCY_STEPS = 2.0
 ROUND_S = 1000.0
 """The seconds that a round of guests stands for, which decide how fast their keys can become established."""
 
-NEGLIGIBLE_WEIGHT = 1 / 4
-"""An update that a sealer scales down to less than this counts as unused."""
-
 MAX_SLOWDOWN = 4
 """A run that takes this many times as long as its workers need for the budget has stalled."""
 
@@ -186,7 +183,7 @@ class Sealer(_Node):
             if rejection is not None:
                 self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, rejection))
                 continue
-            fate = "used" if entries[key].weight * closed.step_length >= NEGLIGIBLE_WEIGHT else "negligible"
+            fate = "negligible" if key in closed.find_scaled_down() else "used"
             self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, fate, entries[key].num_tokens))
 
 

@@ -20,6 +20,7 @@ from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.swarm.codec import Rejection, Submission
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.peers import TypicalUpdate
 from spikemesh.swarm.roles.sealer_choice import rank_sealers
 from spikemesh.swarm.roles.sent_updates import SentUpdates
 from spikemesh.swarm.roles.submitter import Submitter
@@ -171,3 +172,22 @@ def test_neither_a_restart_nor_a_stranger_looks_like_a_copy() -> None:
             await mesh.stop(GUEST)  # This would raise `DuplicateKey`.
 
     run_public(scenario)
+
+
+def test_guest_and_sealer_report_updates_with_a_negligible_weight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guest = await start_guest(mesh, model, tmp_path, step_s=ROUND_S / 8)
+        sent = guest.node.submitter.sent
+        with monkeypatch.context() as patch:
+            patch.setattr(TypicalUpdate, "size_limit", property(lambda typical: typical.size / 10))
+            await mesh.clock.sleep(14 * ROUND_S)
+        assert sent.last_reason == Rejection.SCALED_DOWN and sent.num_unused_in_a_row >= 10
+        assert sealer.pooler.queue.log.recent.keys() == {Rejection.SCALED_DOWN}
+        assert guest.worker.statistics().state == "training"
+        await mesh.clock.sleep(3 * ROUND_S)
+        assert sent.num_unused_in_a_row == 0
+
+    run_public(scenario, make_genesis())

@@ -112,6 +112,12 @@ REASONS = {
         "this node is new, and new guests together get only a small share of each pool",
         "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
     ),
+    "scaled down": Reason(
+        "the sealer scaled it to less than a quarter. It is far larger than those of other guests, resembles them, or "
+        "scores lower",
+        "A card that is many times faster than the others is better used as a member, so ask the run's admin for an "
+        "invite. Otherwise, train on the run's own dataset, and run `spikemesh doctor`.",
+    ),
     "harmful": Reason(
         "the pool raised the loss with it, and not without it",
         "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",

@@ -171,6 +171,8 @@ class Rejection(StrEnum):
     """The key's recent updates do not lower the loss on the sealer's private data."""
     NEW_KEY_LIMIT = "new key limit"
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
+    SCALED_DOWN = "scaled down"
+    """A pool holds and credits the update, but with less than `NEGLIGIBLE_WEIGHT`."""
     HARMFUL = "harmful"
     """The pool raised the loss with this update, and not without it. The key loses its standing."""
     WITHHELD = "withheld"

@@ -15,7 +15,16 @@ import numpy as np
 
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import PoolEntry, Update
-from spikemesh.swarm.pooling.batch import Batch, Submitted, add_demoted, clip, find_delay, give_credit, limit_new_keys
+from spikemesh.swarm.pooling.batch import (
+    NEGLIGIBLE_WEIGHT,
+    Batch,
+    Submitted,
+    add_demoted,
+    clip,
+    find_delay,
+    give_credit,
+    limit_new_keys,
+)
 from spikemesh.swarm.pooling.copies import CopyDetector
 from spikemesh.swarm.pooling.limits import compute_pool_fraction
 from spikemesh.swarm.pooling.loss_test import LossTest, Share, Trial
@@ -51,6 +60,11 @@ class ClosedBatch:
     delta: Blob = b""
     loss_change: float | None = None
     step_length: float = 1.0
+
+    def find_scaled_down(self) -> set[bytes]:
+        """Return the keys whose updates are in the pool with a negligible weight."""
+        used = (entry for entry in self.entries if entry.num_updates)
+        return {entry.key for entry in used if entry.weight * self.step_length < NEGLIGIBLE_WEIGHT}
 
 
 class Aggregator:

@@ -30,6 +30,9 @@ NEW_KEY_RATIO = 0.5
 MIN_NEW_KEY_FACTOR = 1 / 3
 """They are scaled down by at most this factor. Further ones are rejected, so that they learn of it."""
 
+NEGLIGIBLE_WEIGHT = 1 / 4
+"""An update that is scaled down further than this is reported as unused, although it is in the pool."""
+
 
 class Submitted(NamedTuple):
     """A guest's update whose signature, sequence number and delta have been validated.

@@ -207,6 +207,7 @@ class Pooler:
         context = self._context
         replica = context.ledger.replica
         rejections: Sequence[Rejection | None] = [None] * len(batch)
+        scaled_down = set[bytes]()
         has_published = False
         try:
             closed = await context.offload(screening.close, batch, replica, context.clock.monotonic_s())
@@ -219,6 +220,7 @@ class Pooler:
             self._report_withheld("screening its updates failed twice")
         else:
             rejections = closed.rejections
+            scaled_down = closed.find_scaled_down()
             if Rejection.WITHHELD in rejections:
                 self._report_withheld("it failed the loss test: even its shortest step raised the loss sharply")
             if closed.step_length < MIN_QUIET_STEP_LENGTH:
@@ -235,6 +237,8 @@ class Pooler:
             reason = rejection
             if rejection is None and not has_published:
                 reason = find_rejection(queued.update, context.ledger.records) or Rejection.WITHHELD
+            elif queued.update.signer in scaled_down:
+                reason = Rejection.SCALED_DOWN
             self.queue.judge(queued.update, reason)
             if reason is Rejection.HARMFUL:
                 harmful_keys.append(queued.update.signer.hex())

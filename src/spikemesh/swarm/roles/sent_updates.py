@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from spikemesh.swarm.codec import Rejection
+from spikemesh.swarm.pooling.batch import NEGLIGIBLE_WEIGHT
 
 MAX_REMEMBERED = 512
 """This exceeds the number of updates that can be on their way, even with the shortest rounds."""
@@ -68,8 +69,12 @@ class SentUpdates:
         self.num_unused_in_a_row += 1
         self.last_reason = reason
 
-    def credit(self, num_credited: int, max_seq: int) -> None:
-        """Note that the run's pools hold `num_credited` updates of this guest, and list it up to `max_seq`."""
+    def credit(self, num_credited: int, max_seq: int, weight: float = 1.0) -> None:
+        """Note that the run's pools hold `num_credited` updates of this guest, and list it up to `max_seq`.
+
+        With a negligible `weight` in the newest pool, the user is told that the new ones do not count. The guest still
+        keeps its sealer and trains, because this also happens to a very fast card, which adds more than any other.
+        """
         num_new = max(0, num_credited - self._num_credited)
         self._num_credited = num_credited
         newest_first = [seq for seq in reversed(self._uncredited) if seq <= max_seq]
@@ -77,7 +82,10 @@ class SentUpdates:
             sent = self._uncredited.pop(seq)
             if sent.is_unused:  # Its pool was only late.
                 self.num_unused -= 1
-            self.num_unused_in_a_row = 0
+            if weight < NEGLIGIBLE_WEIGHT:
+                self.count_unused(Rejection.SCALED_DOWN)
+            else:
+                self.num_unused_in_a_row = 0
             self._on_outcome(seq, sent.sealer, None)
 
     def expire(self, now_s: float) -> None:

@@ -231,7 +231,7 @@ class Submitter:
             deadline_s = self._now_s() + receipt.due_s + self._transfer_patience_s
             self.sent.add(record.body.seq, sealer, deadline_s)
         for outcome in receipt.outcomes:
-            if outcome.rejection is not None:
+            if outcome.rejection is not None and outcome.rejection != Rejection.SCALED_DOWN:  # Its pool says that.
                 self.sent.reject(outcome.seq, outcome.rejection)
 
     def _read_credit(self) -> None:
@@ -241,7 +241,9 @@ class Submitter:
         max_seq = records.find_max_seq(key)
         unsent = ledger.outbox.unsent
         if unsent is None or unsent.body.seq > max_seq:  # Otherwise a pool has overtaken the receipt for its update.
-            self.sent.credit(records.count_credit(key).num_updates, max_seq)
+            entry = records.guests.get(key)
+            weight = entry.weight if entry is not None and entry.num_updates else 1.0
+            self.sent.credit(records.count_credit(key).num_updates, max_seq, weight)
 
     def _handle_outcome(self, seq: int, sealer: bytes, rejection: Rejection | None) -> None:
         context = self._context
