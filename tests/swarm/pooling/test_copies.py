@@ -106,18 +106,20 @@ def test_keys_that_disguise_one_source_share_their_weight(num_established: int) 
     run = ToyRun()
     run.establish(range(num_established))
     sizes = get_sizes(run.close(run.submit_all(range(8)) + disguise_with_noise(run, run.train(), range(8, 16))))
-    assert len(sizes) == 16 and sizes[:8] == [1] * 8 and sum(sizes[8:]) < 3
+    assert len(sizes) == 16 and sizes[:8] == [1] * 8 and sum(sizes[8:]) < 1
 
 
-@pytest.mark.parametrize(("num_repeating", "is_scaled_down"), [(1, True), (3, False)])
-def test_a_key_that_repeats_itself_more_than_its_peers_loses_weight(num_repeating: int, is_scaled_down: bool) -> None:
+@pytest.mark.parametrize("num_repeating", [1, 3])
+def test_keys_that_keep_repeating_themselves_lose_weight(num_repeating: int) -> None:
     run = ToyRun()
     sources = [run.train() for _ in range(num_repeating)]
-    for _ in range(10):
+    for index in range(14):
         batch = [disguise_with_noise(run, source, [guest])[0] for guest, source in enumerate(sources)]
-        first, *others = get_sizes(run.close(batch + run.submit_all(range(num_repeating, 3))))
-    assert (first < 0.4) == is_scaled_down
-    assert others == [1, 1]
+        sizes = get_sizes(run.close(batch + run.submit_all(range(num_repeating, 3))))
+        if index < 4:  # Momentum explains this much.
+            assert sizes == [1, 1, 1]
+    assert max(sizes[:num_repeating]) < 0.4
+    assert sizes[num_repeating:] == [1] * (3 - num_repeating)
 
 
 def test_new_keys_cannot_shrink_an_established_key_by_imitating_it() -> None:

@@ -81,7 +81,8 @@ def clip(
     shares = {}
     for key, num_lookalikes in lookalikes.items():
         measurement = batch.measurements[key]
-        max_rms = batch.unit * typical.size_limit * batch.reputations.compute_trust(key) / num_lookalikes
+        # Without the square, one source would count fully at each sealer, and more than that under added noise.
+        max_rms = batch.unit * typical.size_limit * batch.reputations.compute_trust(key) / num_lookalikes**2
         rms = np.sqrt(measurement.squares / lengths)
         factors = np.where(measurement.is_uphill, 0.0, max_rms / np.maximum(rms, max_rms))
         size = math.sqrt(factors**2 @ measurement.squares / lengths.sum()) / batch.unit

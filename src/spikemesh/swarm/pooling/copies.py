@@ -39,6 +39,12 @@ NUM_COMPARED = 256
 INDEPENDENT_COSINE = 0.1
 """Updates that were trained on different text have at most about this cosine, except in a run's first rounds."""
 
+FREE_REPEATS = 3.0
+"""Momentum gives an honest update up to about two lookalikes in earlier rounds, including itself.
+
+This is not taken from the peers. Keys that send noise could lower it, and keys that repeat themselves raise it.
+"""
+
 
 class Fingerprint(NamedTuple):
     """The sampled values [K] of a delta as a unit vector, and a set with one bit for each coordinate and sign."""
@@ -85,8 +91,7 @@ class CopyDetector:
     def count_lookalikes(self, fingerprints: Mapping[bytes, Fingerprint]) -> dict[bytes, float]:
         """Return how many updates resemble each key's, including itself (after FoolsGold, Fung et al. 2020).
 
-        Another update counts by how far their cosine exceeds the typical one of this batch. One source can thus be
-        given the weight of about one update, whether many keys send it or one key repeats it.
+        Another update counts by how far their cosine exceeds the typical one of this batch.
         """
         if len(fingerprints) <= 1:
             return dict.fromkeys(fingerprints, 1.0)
@@ -99,6 +104,5 @@ class CopyDetector:
         if self._directions:
             earlier_cosines = directions @ np.stack(self._directions).T
             repeats = 1 + np.maximum(earlier_cosines - typical_cosine, 0).sum(axis=1)
-            # Momentum makes honest guests repeat themselves too.
-            counts *= np.maximum(1, repeats / find_typical(repeats.tolist(), expected=1.0))
+            counts *= np.maximum(1, repeats / FREE_REPEATS)
         return dict(zip(fingerprints, counts.tolist(), strict=True))
