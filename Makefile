@@ -91,7 +91,7 @@ test-avx512: develop
 		-C 'cmake.define.AVX512=-march=x86-64-v3;-DAS_AVX512' .
 	PYTHONPATH=$(CURDIR)/tests/kernels/avx512 SPIKEMESH_KERNELS=avx512 $(BIN)/pytest -n $(WORKERS) --dist worksteal \
 		tests/kernels/delta tests/kernels/merge tests/kernels/spiking tests/kernels/test_dispatch.py tests/swarm/codec \
-		tests/lm/layers tests/lm/model tests/lm/inference --ignore-glob '*fused*' $(ARGS)
+		tests/models/spiking/layers tests/models/spiking/model tests/models/spiking/inference --ignore-glob '*fused*' $(ARGS)
 
 check: develop
 	$(BIN)/ruff check .

@@ -23,10 +23,10 @@ from blake3 import blake3
 from safetensors.numpy import load_file, save_file
 
 from spikemesh.lm.create import create_run_from_model
-from spikemesh.lm.inheritance import PretrainedModel
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import ModelWeights
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.inheritance import PretrainedModel
+from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.model import ModelWeights
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record

@@ -8,9 +8,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from spikemesh.lm.data.estimate import estimate_plain_dataset
-from spikemesh.lm.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.speedups import MEASURED_SPEEDUPS
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.presets.speedups import MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.utils.units import format_count, format_tokens
 

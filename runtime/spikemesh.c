@@ -64,7 +64,7 @@ enum {
 
 typedef enum { FLOAT32, INT8, INT4 } Format;
 
-// The fields of ModelConfig that inference needs. lm/model/config.py describes them.
+// The fields of ModelConfig that inference needs. models/spiking/model/config.py describes them.
 typedef struct {
     Format format;
     int vocab_size;
@@ -529,7 +529,7 @@ static void fold(sm_model *model) {
 
 // ---------------------------------------------------------------------------------------------------------------------
 // Fast weights: an associative memory with the delta rule (Schlag, Irie & Schmidhuber 2021).
-// lm/layers/fast_weights.py has the equations.
+// models/spiking/layers/fast_weights.py has the equations.
 
 // In each group, the key with the highest score wins. In a tie, the first does.
 static void choose_winners(FastWeights *head, const float *scores) {
@@ -575,7 +575,7 @@ static void step_fast_weights(FastWeights *head, const float *inputs, bool has_w
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// The copy head raises the logits of the document's recent tokens. lm/layers/copy_head.py has the equations.
+// The copy head raises the logits of the document's recent tokens. models/spiking/layers/copy_head.py has the equations.
 
 #define MAX_COPY_EXPONENT 30.0f  // Limiting both exponentials to this keeps their product finite.
 #define MIN_VOTE 1e-20f          // No vote is smaller, so a total of 0 means that a token has not been listed yet.
@@ -1030,7 +1030,7 @@ SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t siz
 //
 // A model file is a safetensors file: the length of a JSON header, that header, and the tensors. We skip the JSON. The
 // first tensor is an index with the config, the tokenizer, the shuffles and the offsets of all other tensors, in the
-// order in which the functions below take them. lm/model/runtime_index.py writes it.
+// order in which the functions below take them. models/spiking/model/runtime_index.py writes it.
 
 enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 2 };  // The magic number reads "spik".
 

@@ -56,6 +56,10 @@ atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors
 os.environ["SPIKEMESH_NODES"] = tempfile.mkdtemp(prefix="spikemesh-nodes-")
 atexit.register(shutil.rmtree, os.environ["SPIKEMESH_NODES"], ignore_errors=True)
 
+# Tests must neither find the user's own model files, nor leave theirs behind.
+os.environ["SPIKEMESH_FAMILIES"] = tempfile.mkdtemp(prefix="spikemesh-families-")
+atexit.register(shutil.rmtree, os.environ["SPIKEMESH_FAMILIES"], ignore_errors=True)
+
 # No test may contact the public relays. The processes that a test starts inherit this.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
 

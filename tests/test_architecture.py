@@ -63,7 +63,7 @@ NODE = "swarm.pooling swarm.clock swarm.events swarm.identity swarm.ledger swarm
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
-LM = "lm lm.tokenizer lm.layers lm.model lm.inference lm.data lm.train lm.presets lm.pretrained"
+LM = "lm lm.tokenizer models.spiking.layers models.spiking.model models.spiking.inference lm.data lm.train lm.presets models.spiking.pretrained"
 
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
@@ -129,14 +129,18 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec blake3 transformers",
     ),
     "lm.tokenizer": _layer("only learning a tokenizer needs a library", "kernels", "numpy", "tokenizers"),
-    "lm.layers": _layer("neurons and layers do not depend on any model", "kernels lm.tokenizer", "numpy torch triton"),
-    "lm.pretrained": _layer("the shipped model is only a file", ""),
-    "lm.model": _layer(
+    "models.spiking.layers": _layer(
+        "neurons and layers do not depend on any model", "kernels lm.tokenizer", "numpy torch triton"
+    ),
+    "models.spiking.pretrained": _layer("the shipped model is only a file", ""),
+    "models.spiking.model": _layer(
         "a model needs no network, and no file but its own",
-        f"{UTILS} kernels swarm.codec diloco.outer lm.tokenizer lm.layers lm.pretrained",
+        f"{UTILS} kernels swarm.codec diloco.outer lm.tokenizer models.spiking.layers models.spiking.pretrained",
         "numpy torch msgspec",
     ),
-    "lm.inference": _layer("inference runs without torch", "kernels lm.tokenizer lm.model", "numpy"),
+    "models.spiking.inference": _layer(
+        "inference runs without torch", "kernels lm.tokenizer models.spiking.model", "numpy"
+    ),
     "lm.data": _layer(
         "a worker streams text without any library that its format does not need",
         "utils.files lm.tokenizer",
@@ -145,25 +149,27 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.train": _layer(
         "training knows a dataset only as batches, and nothing of peers",
-        f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer lm.layers lm.model lm.data",
+        f"{UTILS} kernels swarm.codec run diloco diloco.outer diloco.ranks lm.tokenizer models.spiking.layers models.spiking.model lm.data",
         "numpy torch msgspec",
     ),
-    "lm.presets": _layer("a preset only holds configs", f"{UTILS} diloco.outer lm.model lm.train", "msgspec"),
+    "lm.presets": _layer(
+        "a preset only holds configs", f"{UTILS} diloco.outer models.spiking.model lm.train", "msgspec"
+    ),
     "lm": _layer(
         "the modules of lm connect the model to runs and checkpoints, and display nothing",
         f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.ranks diloco.rounds {LM}",
         "numpy msgspec blake3",
         "torch",
     ),
-    "lm.export": _layer(
+    "models.spiking.export": _layer(
         "an export only reads a model and writes files",
-        "utils.files swarm.codec run lm lm.tokenizer lm.model lm.layers lm.inference lm.data",
+        "utils.files swarm.codec run lm lm.tokenizer models.spiking.model models.spiking.layers models.spiking.inference lm.data",
         "numpy torch transformers",
     ),
-    "snn": _layer("snn only gives the layers their public name", "lm.layers"),
+    "snn": _layer("snn only gives the layers their public name", "models.spiking.layers"),
     "api": _layer("the Python API only connects runs to the model", f"utils.files {NODE} run lm lm.presets"),
     "ui.display": _layer(
-        "display only formats results", f"utils.files {NODE} run lm lm.inference", "msgspec matplotlib rich"
+        "display only formats results", f"utils.files {NODE} run lm models.spiking.inference", "msgspec matplotlib rich"
     ),
     "ui.dashboard": _layer(
         "the dashboard only displays a node's files",
@@ -177,16 +183,17 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LM} lm.export "
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LM} models.spiking.export "
         "ui.display ui.dashboard ui.demo",
         "torch numpy msgspec typer rich",
     ),
     "__init__": _layer(
-        "importing the package must be cheap", "checkpoint run diloco lm lm.model lm.export api ui.display"
+        "importing the package must be cheap",
+        "checkpoint run diloco lm models.spiking.model models.spiking.export api ui.display",
     ),
     "__main__": _layer("the entry point only starts the command line", "ui.cli"),
 }
-"""A module is in the layer with the longest matching name, so `lm/size.py` is in `lm` but `lm/model/` is not."""
+"""A module is in the layer with the longest matching name, so `lm/plan/size.py` is in `lm` but `models/spiking/model/` is not."""
 
 PURE_STDLIB = frozenset(
     [
@@ -488,14 +495,14 @@ VIOLATIONS = [
     ("swarm/store/x.py", "if True:\n    import torch.nn", "may import blake3"),
     ("swarm/transport/x.py", "from spikemesh.swarm.codec import Message", "does not interpret what it carries"),
     ("swarm/transport/x.py", "import torch", "does not interpret what it carries"),
-    ("lm/layers/x.py", "from spikemesh.lm.train import Trainer", "neurons and layers"),
+    ("models/spiking/layers/x.py", "from spikemesh.lm.train import Trainer", "neurons and layers"),
     ("lm/train/x.py", "from spikemesh.swarm.transport import Transport", "nothing of peers"),
     ("lm/train/x.py", "from spikemesh.swarm.node import Node", "nothing of peers"),
     ("swarm/sync/x.py", "def f():\n    import torch", "a node runs without torch"),
     ("swarm/sync/x.py", "from spikemesh.lm.train import Trainer", "a node runs without torch"),
     (
         "swarm/sync/x.py",
-        "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.lm.layers",
+        "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import spikemesh.models.spiking.layers",
         "without torch",
     ),
     ("swarm/sync/x.py", "import importlib\nimportlib.import_module('spikemesh.lm.train')", "a node runs without torch"),
@@ -505,7 +512,7 @@ VIOLATIONS = [
     ("swarm/sync/x.py", "from random import choice\nchoice([])", "receives its clock and rng"),
     ("checkpoint/x.py", "import torch", "torch inside a function"),
     ("checkpoint/x.py", "import torch\ndef f():\n    pass", "only to read a .pt file"),
-    ("diloco/outer/x.py", "from spikemesh.lm.model import SpikingLM", "does not depend on any model"),
+    ("diloco/outer/x.py", "from spikemesh.models.spiking.model import SpikingLM", "does not depend on any model"),
     ("swarm/crdt/x.py", "from spikemesh.utils import system", "the CRDT is pure"),
     ("ui/demo/x.py", "import typer", "parses no arguments"),
     ("lm/train/x.py", "import spikemesh.ui.cli", "nothing of peers"),

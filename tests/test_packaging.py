@@ -18,11 +18,11 @@ import pytest
 from packaging.requirements import Requirement
 
 from spikemesh.kernels import native
-from spikemesh.lm.model import SpikingLM
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.ui.cli import SUBCOMMANDS
 from tests.checkpoint.files import f32, write_safetensors
 from tests.hang import HANG_S
-from tests.lm.model.conftest import FULL_CONFIG
+from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.test_architecture import LAYERS
 from tests.volunteers.join import create_fake_run
 

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData, MissingPackage, SpikemeshError, advise_upgrade
 from spikemesh.lm.dataset import read_run_dataset
-from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.train import TrainConfig
+from spikemesh.models.loading import ARCHITECTURE, read_model_config
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.folder import RunFolder

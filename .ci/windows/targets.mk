@@ -6,7 +6,7 @@ WINE := .ci/windows/wine
 
 # ARGS go to pytest, and paths among them replace these.
 WINDOWS_TESTS := tests/swarm/store tests/swarm/codec tests/checkpoint tests/ui/cli tests/utils tests/kernels \
-	tests/lm/inference tests/windows
+	tests/models/spiking/inference tests/windows
 SELECTED = $(or $(filter tests/%,$(ARGS)),$(WINDOWS_TESTS))
 OPTIONS = $(filter-out tests/%,$(ARGS))
 # The tests in tests/windows run on Linux and start Windows processes. All others run in Python for Windows.

@@ -25,7 +25,7 @@ from benchmarks.edge.parts.chromium import report_chromium
 from benchmarks.edge.parts.fuzzing import report_fuzzing
 from benchmarks.edge.parts.shipped import report_shipped
 from benchmarks.model.quality_parts.corpora import Stories
-from spikemesh.lm.pretrained import SHIPPED_FILE
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 
 FOLDER = ROOT / "build" / "edge"
 

@@ -31,9 +31,9 @@ from benchmarks.common.report import Report
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
-from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer, evaluate_loss
+from spikemesh.models.spiking.model import SpikingLM, initialize, measure_spike_rates
 
 Floats = npt.NDArray[np.float32]
 

@@ -23,8 +23,8 @@ from benchmarks.common.report import Report
 from benchmarks.model.support.billion_speed import measure_speed
 from benchmarks.model.support.billion_swarm import measure_swarm
 from benchmarks.model.support.device_memory import report_device_memory
+from spikemesh.lm.plan.size import estimate_size
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.size import estimate_size
 from spikemesh.utils.files.capacity import check_space
 
 PARTS = "speed", "device", "swarm"

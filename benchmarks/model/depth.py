@@ -20,10 +20,10 @@ import torch
 from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.support.short_training import prepare_task, train
-from spikemesh.lm.inference import Runtime, generate
-from spikemesh.lm.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.lm.presets import Preset, build_preset, load_preset
 from spikemesh.lm.train import evaluate_loss
+from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.utils.system.memory import keep_freed_memory, peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
 

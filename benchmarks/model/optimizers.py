@@ -14,9 +14,9 @@ import torch
 
 from benchmarks.common.report import Report, Spread
 from benchmarks.model.support.short_training import Task, prepare_task, train
-from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TBPTTRunner, TrainConfig, evaluate_loss, make_optimizer, stream_batches
+from spikemesh.models.spiking.model import initialize
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 

@@ -34,8 +34,8 @@ from benchmarks.model.quality_parts.speed import report_against_bytes, report_ag
 from benchmarks.model.quality_parts.tuning import find_best
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.system.process import usable_cores
 
 HOUR_S = 3600

@@ -48,10 +48,10 @@ from benchmarks.model.support.processes import (
 )
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import TrainConfig
+from spikemesh.models.loading import read_model_config
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records

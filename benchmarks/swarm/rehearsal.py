@@ -34,8 +34,8 @@ from benchmarks.swarm.rehearsal_parts.baseline import train_centralized
 from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import Plan, Rehearsal
 from benchmarks.swarm.rehearsal_parts.world import World
-from spikemesh.lm.evaluation import evaluate
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.evaluation import evaluate
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from tests.network.lab import find_missing_requirement
 

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from spikemesh.lm.pretrained import SHIPPED_FILE
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 
 PAGE = Path(__file__).parent
 ROOT = PAGE.parents[1]

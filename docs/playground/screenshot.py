@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 
 from docs.playground.build import ROOT
-from spikemesh.lm.pretrained import SHIPPED_FILE
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 from tests.support.playground import launch_chromium, open_idle_worker, serve_playground, wait_for_text
 
 

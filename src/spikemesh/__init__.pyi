@@ -3,11 +3,12 @@ from .api import create, join, open
 from .checkpoint import inspect
 from .diloco.attached.swarm import Swarm, attach
 from .diloco.attached.transformers import SwarmCallback
-from .lm.evaluation import evaluate
-from .lm.export.export import export_hf
-from .lm.generation import generate, watch
-from .lm.merging import merge, verify
-from .lm.model.module import SpikingLM
+from .lm.family import Family, FamilyConfig
+from .models.evaluation import evaluate
+from .models.generation import generate, watch
+from .models.spiking.export.export import export_hf
+from .models.spiking.merging import merge, verify
+from .models.spiking.model.module import SpikingLM
 from .notices import Code, Notice
 from .run.handle import Run
 from .ui.display.spike_figure import SpikeFigure
@@ -16,6 +17,8 @@ __version__: str
 
 __all__ = [
     "Code",
+    "Family",
+    "FamilyConfig",
     "Notice",
     "Run",
     "SpikeFigure",

@@ -5,7 +5,7 @@
 - `open` inspects or moderates a run without starting a node.
 
 A *run* is one model that is trained together. A *ticket* is a string that names a run and a way to reach it, and
-usually holds an invite. These functions train the spiking model. For your own model, see `attach`.
+usually holds an invite. These functions train a language model. For your own training loop, see `attach`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.presets import with_budget
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Notice, log_notice
 from spikemesh.run.config.node_config import encode_dataset
 from spikemesh.run.config.parsing import check_relay, check_run_name, check_seed, normalize_bucket_urls, parse_tokens
@@ -33,6 +33,7 @@ def create(
     data: str | Path | Sequence[str] | None = None,
     column: str | None = None,
     name: str = "spikemesh",
+    model: str | Path | None = None,
     init_from: str | Path | Run | None = None,
     preset: str | Path | None = None,
     overrides: Mapping[str, object] = {},
@@ -59,6 +60,8 @@ def create(
             is logged if the text is too small to fill half of the vocabulary.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
         name: A human-readable name for the run.
+        model: The model to train: `"hf:OWNER/NAME"` or a local folder of Hugging Face transformers, a Python file that
+            defines a `Family`, or the name of an installed one. The default is the spiking model.
         init_from: An earlier run, the path of one of its restore points (older models that its node has kept), or a
             model file, which supplies the new run's weights, tokenizer and model config. An earlier run also supplies
             its node's dataset and options, and the training config unless `preset` is given. The earlier run may have
@@ -93,7 +96,8 @@ def create(
         'mine'
     """
     require_extras("node", "train")
-    from spikemesh.lm.create import RunRequest, TokenizerFit, create_requested_run
+    from spikemesh.lm.create import TokenizerFit
+    from spikemesh.models.new_run import RunRequest, create_requested_run
 
     def log_warning(fit: TokenizerFit) -> None:
         if fit.warning is not None:
@@ -110,6 +114,7 @@ def create(
     check_dataset_exists(eval_data)
     request = RunRequest(
         name=name,
+        model=None if model is None else str(model),
         init_from=init_from.path if isinstance(init_from, Run) else _to_path(init_from),
         data=location,
         column=column,
@@ -123,7 +128,7 @@ def create(
     )
     run_folder = RunFolder(Path(folder))
     create_requested_run(run_folder, request, on_notice=log_if_warning, on_tokenizer=log_warning)
-    return Run(run_folder, SPIKING_MODEL)
+    return Run(run_folder, LANGUAGE_MODEL)
 
 
 def open(folder: str | Path) -> Run:
@@ -142,7 +147,7 @@ def open(folder: str | Path) -> Run:
         >>> len(spikemesh.open("runs/mine").id)
         64
     """
-    return Run(RunFolder.open_existing(Path(folder)), SPIKING_MODEL)
+    return Run(RunFolder.open_existing(Path(folder)), LANGUAGE_MODEL)
 
 
 def join(
@@ -249,12 +254,12 @@ def join(
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
     prepare = partial(prepare_training, is_data_explicit="data" in options)
     plan = prepare_join(
-        run.path if isinstance(run, Run) else run, _to_path(folder), options, prepare, model=SPIKING_MODEL
+        run.path if isinstance(run, Run) else run, _to_path(folder), options, prepare, model=LANGUAGE_MODEL
     )
     if plan.training is not None:
         keep_freed_memory()
     node = NodeThread(plan, on_event)
-    return Run(node.folder, SPIKING_MODEL, node)
+    return Run(node.folder, LANGUAGE_MODEL, node)
 
 
 def _to_path(path: str | Path | None) -> Path | None:

@@ -17,7 +17,7 @@ from benchmarks.model.quality_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.quality_parts.llama_cpp import require_vector_instructions
 from benchmarks.model.quality_parts.speed import Point, choose_fastest
 from benchmarks.model.support.baselines import Shape, Transformer
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 pytestmark = pytest.mark.long

@@ -19,10 +19,10 @@ from benchmarks.model.support.gpu_counter import OperationCounter, count_optimiz
 from benchmarks.model.support.gpu_speed import T4, Cost, add_costs
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
 from spikemesh.diloco.outer import OuterConfig
-from spikemesh.lm.model import ModelConfig
-from spikemesh.lm.planner import PROSE_BYTES_PER_TOKEN
+from spikemesh.lm.plan.planner import PROSE_BYTES_PER_TOKEN
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
+from spikemesh.models.spiking.model import ModelConfig
 
 CONFIG = ModelConfig(
     vocab_size=512, d_model=256, embedding_divisor=4, d_ff=512, num_layers=2, density=0.125, fast_weight_heads=2

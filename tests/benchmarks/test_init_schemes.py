@@ -12,8 +12,8 @@ from torch import Tensor
 
 from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.tokenizer import Tokenizer
+from spikemesh.models.spiking.model import ModelConfig
 
 TEXT = TokenizedText(np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8), Tokenizer())
 TOKENS = sample_batch(TEXT, seed=0, step=0, batch_size=8, seq_len=128)

@@ -13,7 +13,7 @@ from benchmarks import ROOT
 from benchmarks.kernels.workers import bandwidth, lif
 from benchmarks.kernels.workers.driver import Worker, extract_seconds, run_in_turns
 from spikemesh.kernels import native
-from spikemesh.lm.layers import compiled
+from spikemesh.models.spiking.layers import compiled
 from tests.hang import HANG_S
 
 

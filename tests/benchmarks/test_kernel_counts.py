@@ -24,7 +24,7 @@ from benchmarks.model.support.kernel_counts import (
     sample_programs,
 )
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
-from spikemesh.lm.layers.fused.neurons import Neurons, fused_lif, read_currents
+from spikemesh.models.spiking.layers.fused.neurons import Neurons, fused_lif, read_currents
 from tests.support.ptx import Access, Instruction
 
 THREADS = np.arange(64)

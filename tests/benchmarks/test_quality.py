@@ -23,10 +23,10 @@ from benchmarks.model.quality_parts.corpora import Books, Code, WikiText
 from benchmarks.model.quality_parts.recipes import SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer, score_in_windows
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
-from spikemesh.lm.inference import Runtime, score_documents
-from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import stream_batches
+from spikemesh.models.spiking.inference import Runtime, score_documents
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 TEXT = Path(argparse.__file__).read_bytes()

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.lm.inference import Runtime
-from spikemesh.lm.loading import read_model
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.models.loading import read_model
+from spikemesh.models.spiking.inference import Runtime
 from tests.compatibility.generate import ROOT, score_in_torch
 from tests.runtime import programs
 

@@ -20,11 +20,11 @@ from torch import Tensor
 import spikemesh
 from spikemesh.diloco.attached import spare_memory, step_log
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.layers import StdpWindow
-from spikemesh.lm.model import initialize, measure_spike_rates
-from spikemesh.lm.model.init import balance_stdp
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, Trainer, data_parallel
+from spikemesh.models.spiking.layers import StdpWindow
+from spikemesh.models.spiking.model import initialize, measure_spike_rates
+from spikemesh.models.spiking.model.init import balance_stdp
 from spikemesh.run.merged_weights import read_merged_weights
 from tests import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, make_model

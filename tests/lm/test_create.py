@@ -23,10 +23,10 @@ from spikemesh.lm.create import (
 )
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.evaluator import make_evaluator
-from spikemesh.lm.loading import read_model, read_model_config
-from spikemesh.lm.model import ModelConfig, ModelWeights, initialize, write_model_file
-from spikemesh.lm.model_functions import RASTER_LAYERS, sample_model
 from spikemesh.lm.presets import PRESET_NAMES, find_closest_preset, load_preset
+from spikemesh.models.loading import read_model, read_model_config
+from spikemesh.models.model_functions import RASTER_LAYERS, sample_model
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, initialize, write_model_file
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights

@@ -20,11 +20,11 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import read_validation_set
 from spikemesh.lm.evaluator import open_eval_text
-from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.pooling import build_pooling_model, make_pooling_model
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer, evaluate_loss
 from spikemesh.lm.train.step import next_token_loss
+from spikemesh.models.spiking.model import SpikingLM, initialize
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
@@ -156,10 +156,10 @@ def test_other_nodes_do_not_import_torch(tmp_path: Path) -> None:
     create_public_run(tmp_path / "run", write_rows(tmp_path / "data.jsonl", range(200)))
     script = (
         "import pathlib, sys\n"
-        "from spikemesh.lm.model_functions import SPIKING_MODEL\n"
+        "from spikemesh.models.model_functions import LANGUAGE_MODEL\n"
         "from spikemesh.run.folder import RunFolder\n"
         "folder = RunFolder(pathlib.Path(sys.argv[1]))\n"
-        "SPIKING_MODEL.make_pooling_model(folder.read_genesis(), folder.read_config(), False)\n"
+        "LANGUAGE_MODEL.make_pooling_model(folder.read_genesis(), folder.read_config(), False)\n"
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", script, tmp_path / "run"], check=True, timeout=HANG_S)

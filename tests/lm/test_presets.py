@@ -15,11 +15,11 @@ import torch
 
 import spikemesh
 from spikemesh.kernels.spiking.lif import get_event_unit
-from spikemesh.lm.layers import BlockSparseLinear
-from spikemesh.lm.model import initialize
-from spikemesh.lm.model.layout import EMBEDDING
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.lm.tokenizer import Tokenizer
+from spikemesh.models.spiking.layers import BlockSparseLinear
+from spikemesh.models.spiking.model import initialize
+from spikemesh.models.spiking.model.layout import EMBEDDING
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.identity import Identity
 from tests.support.budget import TINY_ROUND

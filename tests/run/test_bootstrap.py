@@ -12,7 +12,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import DataError, PeerUnreachable
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -89,7 +89,7 @@ class FakePeer:
 async def join(folder: Path, contact: PeerAddress) -> None:
     run_contact = Contact(compute_run_id(GENESIS), (contact,))
     async with open_node(
-        RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), model=SPIKING_MODEL, contact=run_contact
+        RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), model=LANGUAGE_MODEL, contact=run_contact
     ) as session:
         assert session.initial_weights["theta0"][:].tobytes() == THETA0.tobytes()
 

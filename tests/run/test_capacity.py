@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData, StoreFull
+from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.size import estimate_footprint
 from spikemesh.notices import Code
 from spikemesh.run.capacity import Footprint, check_join, check_pooling
 from spikemesh.run.config.node_config import NodeConfig

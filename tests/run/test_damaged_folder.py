@@ -16,7 +16,7 @@ import pytest
 from spikemesh.diloco.attached_model import SavedProgress, write_progress
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import StoreCorrupt, first_expected_error
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path, write_with_backup
 from spikemesh.run.folder import DATASET, RunFolder
@@ -70,7 +70,7 @@ class FakeTraining:
 
 
 def make_plan(run: Path | str, folder: Path | None, options: Mapping[str, object], training: FakeTraining) -> JoinPlan:
-    return prepare_join(run, folder, options, lambda *_: training, model=SPIKING_MODEL)
+    return prepare_join(run, folder, options, lambda *_: training, model=LANGUAGE_MODEL)
 
 
 @contextlib.asynccontextmanager

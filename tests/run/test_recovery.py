@@ -17,7 +17,7 @@ from msgspec.structs import replace
 import spikemesh
 from spikemesh.diloco.attached_model import read_state_dict
 from spikemesh.errors import StoreBusy, StoreCorrupt, TicketError
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.damage import find_damaged_files
@@ -236,7 +236,7 @@ def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Pat
 @pytest.mark.long
 def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:  # noqa: F811
     async def open_and_close(node: RunFolder) -> None:
-        async with open_node(node, node.read_config(), model=SPIKING_MODEL, contact=None):
+        async with open_node(node, node.read_config(), model=LANGUAGE_MODEL, contact=None):
             pass
 
     (delta,) = (path for path, kind in classify_files(folder).items() if kind == "tail delta")

@@ -10,10 +10,10 @@ import pytest
 
 from spikemesh.lm.data.estimate import estimate_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
-from spikemesh.lm.planner import Scenario, plan_run
+from spikemesh.lm.plan.planner import Scenario, plan_run
+from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
-from spikemesh.lm.usage import estimate_usage
 from spikemesh.run.capacity import TYPICAL_SEALERS
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.usage import GOSSIP_BYTES_PER_DAY, describe_usage

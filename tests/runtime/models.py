@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import get_args
 
-from spikemesh.lm.model import ModelConfig, write_model_file
-from spikemesh.lm.model.quantization import WeightFormat
-from tests.lm.inference.handmade import WITH_MERGES
-from tests.lm.inference.reference import make_random_weights
+from spikemesh.models.spiking.model import ModelConfig, write_model_file
+from spikemesh.models.spiking.model.quantization import WeightFormat
+from tests.models.spiking.inference.handmade import WITH_MERGES
+from tests.models.spiking.inference.reference import make_random_weights
 
 BASE = ModelConfig(d_model=8, d_ff=8, density=0.5)
 CONFIGS = {

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.lm.inference import Runtime
-from spikemesh.lm.model import read_model_file
-from spikemesh.lm.model.runtime_index import build_index
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.models.spiking.inference import Runtime
+from spikemesh.models.spiking.model import read_model_file
+from spikemesh.models.spiking.model.runtime_index import build_index
 from tests.kernels.driver import require_commands
-from tests.lm.inference.handmade import TOKENIZER
-from tests.lm.inference.reference import assert_runtime_matches_torch
+from tests.models.spiking.inference.handmade import TOKENIZER
+from tests.models.spiking.inference.reference import assert_runtime_matches_torch
 from tests.runtime.models import BASE
 from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
 

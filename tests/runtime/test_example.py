@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.lm.model import write_model_file
+from spikemesh.models.spiking.model import write_model_file
 from tests.hang import HANG_S
 from tests.kernels.driver import require_commands
-from tests.lm.inference.reference import make_random_weights
+from tests.models.spiking.inference.reference import make_random_weights
 from tests.runtime.models import BASE
 from tests.runtime.programs import RUNTIME, WARNINGS, run
 

@@ -28,7 +28,7 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.handle import Run
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
@@ -53,7 +53,7 @@ POLL_S = 0.25
 SAMPLE_S = 5.0
 LOSS = 0.01
 DELAY_S = 0.01
-MODEL = replace(SPIKING_MODEL, make_evaluator=lambda genesis, config: lambda theta: 1.0)
+MODEL = replace(LANGUAGE_MODEL, make_evaluator=lambda genesis, config: lambda theta: 1.0)
 
 
 class World:

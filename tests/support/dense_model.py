@@ -15,11 +15,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from spikemesh.lm.layers.copy_head import CopyHead
-from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
-from spikemesh.lm.layers.functional import arctan_surrogate
-from spikemesh.lm.model import ModelConfig
-from spikemesh.lm.model.weights import Floats
+from spikemesh.models.spiking.layers.copy_head import CopyHead
+from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
+from spikemesh.models.spiking.layers.functional import arctan_surrogate
+from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.models.spiking.model.weights import Floats
 
 
 class DenseModel:

@@ -14,7 +14,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, Page, Worker, sync_playwright
 
 from docs.playground.build import PAGE, compile_runtime
-from spikemesh.lm.pretrained import SHIPPED_FILE
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 from tests.hang import HANG_S
 
 

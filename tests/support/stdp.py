@@ -1,4 +1,4 @@
-"""The STDP drift that `spikemesh.lm.layers.plasticity` defines, in plain torch. Initialization should bring it to zero.
+"""The STDP drift that `spikemesh.models.spiking.layers.plasticity` defines, in plain torch. Initialization should bring it to zero.
 
 Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from spikemesh.lm.layers import StdpWindow
+from spikemesh.models.spiking.layers import StdpWindow
 
 
 def compute_pre_trace(spikes: Tensor, window: StdpWindow) -> Tensor:

@@ -15,8 +15,8 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from spikemesh.diloco.rounds.worker import Worker
-from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import TrainingSetup
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -96,5 +96,5 @@ async def join(folder: RunFolder, contact: Contact | None, stop: asyncio.Event, 
 
     config = NodeConfig(bind="127.0.0.1:0")
     training = TrainingSetup(config=config) if trains else None
-    plan = JoinPlan(folder=folder, config=config, model=SPIKING_MODEL, contact=contact, training=training)
+    plan = JoinPlan(folder=folder, config=config, model=LANGUAGE_MODEL, contact=contact, training=training)
     await run_node(plan, until=run_until_stopped)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.lm.pretrained import find_model
+from spikemesh.models.spiking.pretrained import find_model
 from tests.hang import HANG_S
 from tests.runtime.models import write_tiny_models
 from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, Target, build_driver, run

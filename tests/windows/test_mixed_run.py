@@ -30,7 +30,7 @@ import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.lm.loading import read_model
+from spikemesh.models.loading import read_model
 from spikemesh.notices import Code
 from spikemesh.run.folder import OPTIMIZER, RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records

@@ -18,8 +18,8 @@ from benchmarks.edge.parts.timing import (
 )
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, take_spaced_sequences
-from spikemesh.lm.model import ModelConfig, ModelWeights, iter_initial_tensors, write_model_file
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, iter_initial_tensors, write_model_file
 
 PRESET = "1b"
 TARGET_SHARE = 0.4

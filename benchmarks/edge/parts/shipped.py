@@ -10,10 +10,10 @@ import torch.nn.functional as F
 
 from benchmarks.common.report import Report
 from benchmarks.edge.parts.timing import build_runtime_timer, report_speed, split_tokens, start_timer
-from spikemesh.lm.inference import Runtime, score_documents
-from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model import SpikingLM, read_model_file
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.models.spiking.inference import Runtime, score_documents
+from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
+from spikemesh.models.spiking.model import SpikingLM, read_model_file
 from spikemesh.utils.units import nats_to_bits
 
 BPB = "bits per byte"

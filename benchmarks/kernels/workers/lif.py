@@ -26,7 +26,7 @@ Population = Callable[[Tensor], Tensor]
 
 
 def make_spikemesh() -> Population:
-    from spikemesh.lm.layers import LIF
+    from spikemesh.models.spiking.layers import LIF
 
     neurons = LIF(NEURONS, beta=BETA, surrogate_slope=2.0)
     return lambda x: neurons(x)[0]
@@ -34,7 +34,7 @@ def make_spikemesh() -> Population:
 
 def make_spikemesh_torch() -> Population:
     """Return our neurons as a loop in torch, which is how they run on a GPU without Triton."""
-    from spikemesh.lm.layers import compiled
+    from spikemesh.models.spiking.layers import compiled
 
     compiled.KERNEL_DEVICES = ()
     return make_spikemesh()

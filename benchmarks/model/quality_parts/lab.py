@@ -21,8 +21,8 @@ from benchmarks.model.quality_parts.training import train
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, score_in_windows
 from benchmarks.model.quality_parts.tuning import Trial, tune
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.inference import Runtime, score_documents
-from spikemesh.lm.model import read_model_file
+from spikemesh.models.spiking.inference import Runtime, score_documents
+from spikemesh.models.spiking.model import read_model_file
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 

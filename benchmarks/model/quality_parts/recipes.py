@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from spikemesh.lm.layers.connectivity import COPY_WINDOW
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.train import TrainConfig
+from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
+from spikemesh.models.spiking.model import ModelConfig
 
 Kind = Literal["spiking", "transformer"]
 

@@ -31,9 +31,9 @@ from benchmarks.model.quality_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.quality_parts.lab import BPB
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, score_in_windows
 from benchmarks.model.support.baselines import Transformer
-from spikemesh.lm.model import read_model_file, write_model_file
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.models.spiking.model import read_model_file, write_model_file
 from spikemesh.utils.units import nats_to_bits
 
 TARGET_SPEEDUP = 2.0

@@ -10,8 +10,8 @@ from benchmarks.model.quality_parts.recipes import Recipe
 from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer
 from spikemesh.lm.create import CALIBRATION_SEQUENCES, MAX_CALIBRATION_LENGTH, add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, take_spaced_sequences
-from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.train import TBPTTRunner, make_optimizer, stream_batches
+from spikemesh.models.spiking.model import SpikingLM, initialize
 
 
 class Totals(NamedTuple):

@@ -16,11 +16,11 @@ from torch import Tensor, nn
 
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream
-from spikemesh.lm.inference.scoring import Score
-from spikemesh.lm.layers.copy_head import CopyHead
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import TrainConfig
+from spikemesh.models.spiking.inference.scoring import Score
+from spikemesh.models.spiking.layers.copy_head import CopyHead
+from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.files import write_file_atomic
 
 HEAD_SIZE = 32

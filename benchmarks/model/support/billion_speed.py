@@ -10,19 +10,19 @@ from functools import partial
 
 import numpy as np
 import torch
+from spikemesh.lm.train.accumulation import GradientAccumulator
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report, Spread
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.inference import Runtime
-from spikemesh.lm.layers import BlockSparseLinear
-from spikemesh.lm.layers.memory_format import to_feature_major
-from spikemesh.lm.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, TBPTTRunner, TrainConfig, make_optimizer, stream_batches
-from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.device import select_precision
+from spikemesh.models.spiking.inference import Runtime
+from spikemesh.models.spiking.layers import BlockSparseLinear
+from spikemesh.models.spiking.layers.memory_format import to_feature_major
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.utils.system.memory import keep_freed_memory
 
 BATCH_SIZE = 4

@@ -20,17 +20,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from spikemesh.lm.train.accumulation import GradientAccumulator
+from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.model.support.gpu_speed import Cost, add_costs
 from benchmarks.model.support.kernel_launches import Launch, replace_kernels
-from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
-from spikemesh.lm.train.accumulation import GradientAccumulator
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan, make_optimizer
 from spikemesh.lm.train.optimizer import InnerOptimizer
-from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
+from spikemesh.models.spiking.model import ModelConfig, SpikeMeter, SpikingLM
 
 ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
 FILLS = {"zeros", "zeros_like", "new_zeros", "ones", "ones_like", "new_ones", "full", "full_like", "new_full"}

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from spikemesh.lm.layers.fused.neurons import MAX_TAPS
-from spikemesh.lm.model.config import ModelConfig
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.lm.train.device import DevicePlan, iter_candidates
 from spikemesh.lm.train.memory import USABLE_FRACTION
+from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS
+from spikemesh.models.spiking.model.config import ModelConfig
 
 
 class Cost(NamedTuple):

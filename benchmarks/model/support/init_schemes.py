@@ -15,8 +15,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from spikemesh.lm.layers import StdpWindow
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
+from spikemesh.models.spiking.layers import StdpWindow
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.support.stdp import stdp_drift
 
 

@@ -55,7 +55,7 @@ def replace_kernels(record: Callable[[str | Launch, Cost], None], *, has_triton:
         record(describe_launch(name, grid, arguments, num_warps), Cost(launches=1))
 
     with (
-        patch("spikemesh.lm.layers.fused.launch.run_kernel", run_kernel),
-        patch("spikemesh.lm.layers.functional._has_gpu_kernel", lambda *tensors: has_triton),
+        patch("spikemesh.models.spiking.layers.fused.launch.run_kernel", run_kernel),
+        patch("spikemesh.models.spiking.layers.functional._has_gpu_kernel", lambda *tensors: has_triton),
     ):
         yield

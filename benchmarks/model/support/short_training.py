@@ -7,10 +7,10 @@ from typing import NamedTuple
 from benchmarks.common.datasets import InMemoryDataset
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
-from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer.bpe import Tokens
 from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 
 CALIBRATION_TOKENS = 2048
 CALIBRATION_STEP = 1_000_000

@@ -24,9 +24,9 @@ import numpy as np
 from blake3 import blake3
 
 from benchmarks.common.report import Report
-from spikemesh.lm.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.sealer import COPY_BYTES_PER_S, estimate_device_s
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.sealer_plan import COPY_BYTES_PER_S, estimate_device_s
 from spikemesh.lm.train.memory import PROCESS_BYTES
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import (

@@ -22,8 +22,8 @@ from benchmarks.swarm.support.emulation import Outcome, Swarm, Volunteer, make_k
 from benchmarks.swarm.support.tasks import Task
 from spikemesh.lm.data import TokenizedText
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.swarm.codec import Rejection
 
 GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16)

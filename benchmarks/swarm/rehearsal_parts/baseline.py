@@ -8,10 +8,10 @@ from pathlib import Path
 from benchmarks.model.quality_parts.corpora import Stories
 from benchmarks.model.quality_parts.lab import prepare_process
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.evaluation import evaluate
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
+from spikemesh.models.evaluation import evaluate
+from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY

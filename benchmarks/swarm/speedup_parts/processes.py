@@ -28,9 +28,9 @@ from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab
 from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key, make_sealers
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 from spikemesh.ui.demo.processes import LocalSwarm, have_converged

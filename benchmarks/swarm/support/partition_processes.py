@@ -16,9 +16,9 @@ from typing import NamedTuple
 from benchmarks.model.support.processes import COMMAND, LOCAL, count_rounds, create_run, wait_until
 from benchmarks.swarm.support.tasks import Floats
 from benchmarks.swarm.support.together import start_together
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt.records import FULL_SHARE

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -79,7 +79,7 @@ async def serve(folder: Path, seed: int, ticket: str | None) -> None:
         assert decoded.invite is not None
         contact = Contact(decoded.run_id, tuple(map(to_peer_address, decoded.peers)), Identity(decoded.invite))
     async with (
-        open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), model=SPIKING_MODEL, contact=contact) as session,
+        open_node(RunFolder(folder), NodeConfig(bind="127.0.0.1:0"), model=LANGUAGE_MODEL, contact=contact) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())

@@ -13,6 +13,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 import torch.nn.functional as F
+from spikemesh.lm.train.param_groups import ParamGroup
+from spikemesh.lm.train.tbptt import stream_batches
 from torch import Tensor, nn
 
 from benchmarks.common.datasets import InMemoryDataset
@@ -23,7 +25,6 @@ from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.pooling import build_pooling_model
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import Tokenizer
@@ -32,8 +33,7 @@ from spikemesh.lm.train import TrainConfig, Trainer, held_out_loss
 from spikemesh.lm.train.device import DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.lm.train.optimizer import InnerOptimizer
-from spikemesh.lm.train.param_groups import ParamGroup
-from spikemesh.lm.train.tbptt import stream_batches
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector
 

@@ -20,10 +20,10 @@ from benchmarks.swarm.support.emulation import LATENCY_STEPS, Swarm, make_member
 from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.together import start_together
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import ModelConfig, SpikingLM
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import evaluate_loss
+from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged

@@ -18,10 +18,10 @@ ATTACHED = "attached"
 def refuse_attached_model() -> NoReturn:
     """Raise the error for an operation that needs the model's code."""
     raise ModelMismatch(
-        "this needs one of spikemesh's own spiking models, but the run trains a PyTorch model through "
+        "this needs a run that `spikemesh init` has created, but this one trains a PyTorch model through "
         "`spikemesh.attach`. Only your own code can load its weights.",
         hint="Save them with `spikemesh export FOLDER -o model.safetensors`.",
     )
 
 
-ATTACHED_MODEL = ModelFunctions(architecture=ATTACHED)
+ATTACHED_MODEL = ModelFunctions()

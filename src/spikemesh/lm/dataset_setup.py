@@ -18,6 +18,7 @@ from spikemesh.lm.data.http import Forbidden, PrivateAddress
 from spikemesh.lm.data.listing import Excluded, Folder, Listing
 from spikemesh.lm.data.reader import compute_key
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import encode_path
 from spikemesh.run.folder import VALIDATION
@@ -159,7 +160,7 @@ def describe_tokens(text: TokenizedText) -> Notice:
     """Return the event that gives the bytes per token of a worker's text. It warns if the tokenizer does not fit."""
     bytes_per_token = text.bytes_per_token
     summary = f"this text has {bytes_per_token:.2f} bytes per token"
-    if bytes_per_token >= MIN_BYTES_PER_TOKEN or len(text.tokenizer.merges) < MIN_JUDGED_MERGES:
+    if bytes_per_token >= MIN_BYTES_PER_TOKEN or len(text.tokenizer) < BYTE_VOCAB_SIZE + MIN_JUDGED_MERGES:
         return Notice.info(Code.TOKENS_MEASURED, summary, bytes_per_token=bytes_per_token)
     return Notice.warning(
         Code.TOKENIZER_UNSUITED,

@@ -1,4 +1,4 @@
-"""Open the text on which a node measures updates, and build the admin's evaluator, which needs no torch.
+"""Open the text on which a node measures updates, and build the admin's evaluator.
 
 A sealer screens its guests' updates on this text (see `pooling`), and the admin's commands measure on it what updates
 have done to the model. It never includes the run's validation set, because an update can be fitted to a known text.
@@ -15,7 +15,8 @@ import numpy.typing as npt
 
 from spikemesh.errors import DataError
 from spikemesh.lm.dataset import read_run_dataset
-from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.presets import read_preset
+from spikemesh.lm.reference import check_reference
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, encode_dataset
 from spikemesh.run.model_functions import Evaluator
 from spikemesh.swarm.crdt import Genesis
@@ -67,11 +68,11 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
         DataError: If the text cannot be read.
         InvalidData: If the run's model is not one that this version of spikemesh can build.
     """
+    preset = read_preset(genesis)
+    check_reference(preset.family, genesis)
     from spikemesh.lm.data import take_spaced_pieces
-    from spikemesh.lm.inference import Runtime, score_documents
-    from spikemesh.lm.model import ModelWeights
+    from spikemesh.lm.train.evaluation import load_on_cpu, score_documents
 
-    model_config = read_model_config(genesis)
     text = open_eval_text(genesis, config).read_text()
     # A larger model gets a smaller sample, so that measuring an update does not take too long.
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
@@ -79,7 +80,7 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
         # A poisoned model can overflow. The loss is then infinite or NaN.
-        score = score_documents(Runtime(ModelWeights.from_flat(model_config, theta)), sample)
+        score = score_documents(load_on_cpu(preset.family, theta), sample, seq_len=preset.train.seq_len)
         return score.total_nats / score.num_bytes
 
     return evaluate

@@ -1,4 +1,4 @@
-"""Build the `PoolingModel` with which a sealer screens its guests' updates to the spiking model.
+"""Build the `PoolingModel` with which a sealer screens its guests' updates.
 
 Every node of a public run gets one, because the admin can make it a sealer at any time. It imports torch and opens its
 text only on first use, so that it costs other nodes nothing.
@@ -14,18 +14,17 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
-from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
 from spikemesh.lm.evaluator import open_eval_text
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.presets import Preset
-from spikemesh.lm.train.config import TrainConfig
+from spikemesh.lm.family import list_lr_multipliers
+from spikemesh.lm.presets import Preset, read_preset
+from spikemesh.lm.reference import check_reference
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.pooling.model import PoolingModel
 
 if TYPE_CHECKING:
-    from spikemesh.lm.tokenizer.bpe import Tokens
+    from spikemesh.lm.tokenizer import Tokens
     from spikemesh.lm.train.screening import Screener
 
 
@@ -40,8 +39,6 @@ def build_pooling_model(
             method. The model and the device decide S (see `TrainConfig.count_screening_sequences`).
         options: The node's options, which choose the device. The default is the CPU of a node that does not train.
     """
-    from spikemesh.lm.train.param_groups import list_lr_multipliers
-
     options = options or NodeConfig(device="cpu", train=False)
     get_screener = cache(partial(_make_screener, preset, draw_sequences, options))
     return PoolingModel(
@@ -49,7 +46,7 @@ def build_pooling_model(
         compare_losses=lambda thetas: get_screener().compare_losses(thetas),
         estimate_change=preset.train.estimate_change,
         round_tokens=preset.train.round_tokens,
-        lr_multipliers=list_lr_multipliers(preset.model, preset.train),
+        lr_multipliers=list_lr_multipliers(preset.family, preset.train),
     )
 
 
@@ -61,15 +58,16 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
-        SpikemeshError: If a sealer lacks torch, usable text, its device or enough memory.
+        SpikemeshError: If a sealer lacks torch, the run's code, usable text, its device or enough memory.
     """
-    train_config = TrainConfig.from_run(genesis.train)
-    preset = Preset(read_model_config(genesis), train_config, OuterConfig.from_run(genesis.outer))
+    preset = read_preset(genesis)
+    check_once = cache(partial(check_reference, preset.family, genesis))
     get_text = cache(partial(open_eval_text, genesis, config))
 
     def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:
+        check_once()
         try:
-            return get_text().draw_sequences(preset.model.tokenizer, num_sequences, num_tokens)
+            return get_text().draw_sequences(preset.family.tokenizer, num_sequences, num_tokens)
         except DataUnavailable:
             raise
         except DataError as error:
@@ -78,9 +76,9 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
             raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
 
     if is_sealer:
+        _make_screener(preset, draw_sequences, config)
         with contextlib.suppress(DataUnavailable):  # An outage must not end the node, which tries again for each batch.
             draw_sequences(1, 1)
-        _make_screener(preset, draw_sequences, config)
     return build_pooling_model(preset, draw_sequences, config)
 
 
@@ -95,7 +93,7 @@ def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens],
     if options.threads:  # A trainer in this process sets the same number.
         torch.set_num_threads(min(options.threads, os.cpu_count() or 1))
     plan = plan_screening(
-        preset.model, preset.train, device=options.device, precision=options.precision, is_training=options.train
+        preset.family, preset.train, device=options.device, precision=options.precision, is_training=options.train
     )
     num_sequences = preset.train.count_screening_sequences(on_cpu=plan.device == "cpu")
-    return Screener(preset.model, plan, partial(draw_sequences, num_sequences, preset.train.seq_len + 1))
+    return Screener(preset.family, plan, partial(draw_sequences, num_sequences, preset.train.seq_len + 1))

@@ -1,13 +1,16 @@
-"""Score a model on its run's validation set, without torch. Sealers do this for the validation curve.
+"""Score a model on its run's validation set. Sealers do this for the validation curve.
 
 `spikemesh eval` scores the same documents with the same function, so that anybody can check a sealer's result.
 """
 
 from __future__ import annotations
 
+from functools import cache
+
 from spikemesh.errors import DataError
 from spikemesh.lm.dataset import read_run_dataset, read_validation_set
-from spikemesh.lm.loading import read_model_config
+from spikemesh.lm.presets import Preset, read_preset
+from spikemesh.lm.reference import check_reference
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.roles.scorer import Score
@@ -31,14 +34,20 @@ def load_validation_set(genesis: Genesis, folder: RunFolder) -> list[bytes]:
 def make_scorer(genesis: Genesis, folder: RunFolder) -> Score:
     """Return the function with which the sealer in `folder` scores the merged weights of a run."""
 
-    def score(weights: Vector, progress: Progress) -> float:
-        from spikemesh.lm.inference import Runtime, score_documents
-        from spikemesh.lm.model.runtime_file import map_flat_weights
+    @cache
+    def read_checked_preset() -> Preset:
+        preset = read_preset(genesis)
+        check_reference(preset.family, genesis)
+        return preset
 
+    def score(weights: Vector, progress: Progress) -> float:
         documents = load_validation_set(genesis, folder)
-        runtime = Runtime(map_flat_weights(read_model_config(genesis), weights, folder.path, progress))
+        preset = read_checked_preset()
+        from spikemesh.lm.train.evaluation import load_on_cpu, score_documents
+
+        model = load_on_cpu(preset.family, weights)
         progress.begin("scoring", sum(map(len, documents)))
-        total = score_documents(runtime, documents, progress)
+        total = score_documents(model, documents, seq_len=preset.train.seq_len, progress=progress)
         return total.total_nats / total.num_bytes
 
     return score

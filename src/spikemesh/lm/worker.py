@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,7 +28,9 @@ from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import require_extras
-from spikemesh.lm.loading import ARCHITECTURE, read_model_config
+from spikemesh.lm.family import describe_size
+from spikemesh.lm.reference import check_device, check_reference
+from spikemesh.lm.registry import has_family, read_family
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
@@ -53,9 +55,6 @@ if TYPE_CHECKING:
 
 MAX_CHECK_ATTEMPTS = 3
 """The attempts to find out whether a new node may read the run's dataset. It joins even if they all fail."""
-
-MIN_SPIKE_RATE = 0.01
-"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,9 +83,10 @@ class TrainingSetup:
         return self.thread or ThreadPoolExecutor(1, thread_name_prefix="training")
 
     def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
-        """Choose a device for the run's model. Return None if it is not a spiking model, so the node does not train."""
-        if genesis.architecture != ARCHITECTURE:
+        """Choose a device for the run's model. Return None if only its own script can train it, with `attach`."""
+        if not has_family(genesis):
             return None
+        read_family(genesis)  # Missing code is a more basic problem than a missing dataset.
         if self.dataset is not None:
             return plan_device(self, genesis)
         from spikemesh.lm.data.files import Retrier
@@ -142,31 +142,32 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
 
     Raises:
         InsufficientMemory: If the model does not fit on this machine.
+        ModelMismatch: If this machine's code for the model is missing, or differs from the run's.
         SpikemeshError: If a small step on the chosen GPU disagrees with the CPU.
     """
+    from spikemesh.lm.plan.usage import estimate_usage
     from spikemesh.lm.train import TrainConfig
-    from spikemesh.lm.train.agreement import check_device
     from spikemesh.lm.train.device import select_device
-    from spikemesh.lm.usage import estimate_usage
 
     # A node that restarts with a new key has had a trainer before. That trainer and its learner refer to each other, so
     # only the garbage collector frees their weights.
     gc.collect()
-    model_config = read_model_config(genesis)
+    family = read_family(genesis)
     train_config = TrainConfig.from_run(genesis.train)
     thread = training.get_or_make_thread()
-    device = thread.submit(select_device, training.config.device, model_config, train_config).result()
+    device = thread.submit(select_device, training.config.device, family, train_config).result()
     # A GPU would stand idle whenever the thread that launches its kernels had to yield to another program. On a CPU,
     # the thread must be new, because the threads that torch has started from the old one keep their priority.
     if device == "cpu":
         thread = make_low_priority_thread(training.config.nice)
     plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
-    thread.submit(check_device, model_config, train_config, plan).result()
-    state_bytes = estimate_state_bytes(model_config.layout, train_config)
+    thread.submit(check_reference, family, genesis).result()
+    thread.submit(check_device, family, train_config, plan).result()
+    state_bytes = estimate_state_bytes(family, train_config)
     usage = None
     if training.dataset is not None:
         listing = training.dataset.listing
-        usage = estimate_usage(model_config, train_config, plan, listing, num_threads=training.config.threads)
+        usage = estimate_usage(family, train_config, plan, listing, num_threads=training.config.threads)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes, usage=usage)
 
 
@@ -174,7 +175,7 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) 
     from spikemesh.lm.train import TrainConfig, plan_training
 
     return plan_training(
-        read_model_config(genesis),
+        read_family(genesis),
         TrainConfig.from_run(genesis.train),
         device=config.device,
         precision=config.precision,
@@ -215,7 +216,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         close=opened.close,
         get_pause_reason=pauses.get_reason,
         loss_unit=session.model.loss_unit,
-        check_metrics=check_spike_rate,
+        check_metrics=trainer.step.model.family.check_metrics,
         check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.learner.measure_loss)),
     )
 
@@ -285,7 +286,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     plan = training.plan
     assert dataset is not None and plan is not None, "call accept_run first"
     genesis = session.node.ledger.genesis
-    model_config = read_model_config(genesis)
+    family = read_family(genesis)
     train_config = TrainConfig.from_run(genesis.train)
     events = session.node.events
     if dataset.summary is not None:
@@ -293,7 +294,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     held_out = ConcatenatedText(dataset.held_out) if dataset.held_out else None
     bytes_per_token = 1.0
     if held_out is not None:
-        tokenized = TokenizedText(held_out, model_config.tokenizer)
+        tokenized = TokenizedText(held_out, family.tokenizer)
         bytes_per_token = tokenized.bytes_per_token
         events.emit(describe_tokens(tokenized))
     events.emit(dataset.describe(bytes_per_token))
@@ -301,16 +302,16 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     # not know the node's role yet, so choose again.
     if genesis.is_public and session.node.role == "sealer":
         plan = _choose_plan(config, genesis, screens_guests=True)
-    size = model_config.layout.describe_size()
+    size = describe_size(family)
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
-    wants_gpu = config.device == "auto" and model_config.layout.num_parameters >= SMALL_MODEL_PARAMETERS
-    if (wants_gpu or plan.device == "cuda") and (problem := find_gpu_problem(model_config, plan.precision)):
+    wants_gpu = config.device == "auto" and family.num_parameters >= SMALL_MODEL_PARAMETERS
+    if (wants_gpu or plan.device == "cuda") and (problem := find_gpu_problem(family, plan.precision)):
         events.emit(problem)
     if training.ranks is not None:
-        send_setup(training.ranks, model_config, train_config, plan, config.micro_batch)
+        send_setup(training.ranks, family, train_config, plan, config.micro_batch)
     make_trainer = training.make_trainer or Trainer
     return make_trainer(
-        model_config,
+        family,
         train_config,
         OuterConfig.from_run(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
@@ -328,15 +329,3 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
             )
         ),
     )
-
-
-def check_spike_rate(metrics: Mapping[str, float]) -> Iterator[Notice]:
-    """Yield a warning if almost no neuron has fired in the step that has reported `metrics`."""
-    rate = metrics.get("spike_rate")
-    if rate is not None and rate < MIN_SPIKE_RATE:
-        yield Notice.warning(
-            Code.NEURONS_SILENT,
-            f"the neurons have almost stopped firing (rate {rate:.4f}), so they cannot learn",
-            hint="Continue at a lower train.learning_rate in a new run with `spikemesh init NEW_FOLDER --from FOLDER`.",
-            spike_rate=rate,
-        )

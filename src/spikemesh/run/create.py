@@ -1,6 +1,6 @@
 """Write the folder of a new run's first node, given a description of the model and its initial weights.
 
-Both the spiking model's `create` and `attach` end here. The run is defined by its *genesis*, which holds that
+Both `create` and `attach` end here. The run is defined by its *genesis*, which holds that
 description, the hash of the weights, and the public keys of the admin, the first node and the default invite.
 """
 
@@ -30,6 +30,8 @@ ADMIN_KEEP_GB = 16.0
 MODEL_FIELDS = (
     "architecture",
     "model",
+    "model_files",
+    "reference_losses",
     "train",
     "outer",
     "tensors",

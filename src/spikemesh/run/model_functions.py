@@ -26,11 +26,11 @@ Evaluator = Callable[[npt.NDArray[np.float32]], float]
 class ModelFunctions:
     """What a node can do with the merged weights, even if it does not train.
 
-    `lm` has the functions of the spiking model. Only the user's script has the code of an attached model, so the
+    `models` has the functions of language models. Only the user's script has the code of an attached model, so the
     functions that would need it are None.
 
     Attributes:
-        architecture: The `Genesis.architecture` of the runs that these functions are for.
+        applies_to: Returns whether these functions are for the model of a run.
         loss_unit: How to show the model's loss.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
@@ -42,7 +42,7 @@ class ModelFunctions:
         load: Returns the merged weights in a node's folder as a torch module.
     """
 
-    architecture: str
+    applies_to: Callable[[Genesis], bool] = lambda _: True
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
@@ -53,6 +53,4 @@ class ModelFunctions:
 
     def for_run(self, genesis: Genesis) -> ModelFunctions:
         """Return the functions that apply to this run. A node can follow a run whose model it has no code for."""
-        if genesis.architecture == self.architecture:
-            return self
-        return ModelFunctions(architecture=genesis.architecture)
+        return self if self.applies_to(genesis) else ModelFunctions()

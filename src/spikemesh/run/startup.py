@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from spikemesh.errors import InvalidData, PeerUnreachable, StoreError
+from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable, StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
 from spikemesh.run.capacity import check_pooling
@@ -353,7 +353,7 @@ def _make_pooling_model(
         return None
     try:
         return model.make_pooling_model(genesis, config, is_sealer)
-    except InvalidData:  # A node can follow a run whose model it cannot build.
+    except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
         if is_sealer:
             raise
         return None

@@ -1,5 +1,5 @@
 """Reuse the small models as fixtures."""
 
-from tests.lm.model.conftest import config, model, tokens
+from tests.models.spiking.model.conftest import config, model, tokens
 
 __all__ = ["config", "model", "tokens"]

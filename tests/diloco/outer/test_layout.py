@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.model import SpikingLM
+from spikemesh.models.spiking.model import SpikingLM
 
 
 def test_vector_is_in_name_order_and_row_major(model: SpikingLM) -> None:

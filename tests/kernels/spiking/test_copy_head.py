@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.kernels.spiking.copy_head import CopyFactors, copy_head_backward, copy_head_forward
-from spikemesh.lm.layers.copy_head import compute_copy_head
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.models.spiking.layers.copy_head import compute_copy_head
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 

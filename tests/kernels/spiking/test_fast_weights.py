@@ -17,7 +17,7 @@ from spikemesh.kernels.spiking.fast_weights import (
     fast_weights_backward,
     fast_weights_forward,
 )
-from spikemesh.lm.layers.fast_weights import fast_weights, initial_state
+from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
 from tests.kernels.guards import GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 from tests.support.reference_kernels.fast_weights import step_fast_weights

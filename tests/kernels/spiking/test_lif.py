@@ -1,4 +1,4 @@
-"""Test the compiled LIF kernels against `lm/layers/functional.py`, in both layouts and on every instruction set.
+"""Test the compiled LIF kernels against `models/spiking/layers/functional.py`, in both layouts and on every instruction set.
 
 Tests that compare events use small binary fractions as currents and leaks. Nothing is rounded, so fused multiply-add
 makes no difference and the potentials must match exactly.
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from spikemesh.kernels import lif_backward, lif_forward, native
-from spikemesh.lm.layers.functional import _Lif
+from spikemesh.models.spiking.layers.functional import _Lif
 from tests.kernels.guards import Floats, GuardedArrays
 from tests.kernels.implementations import COMPILED, using
 

@@ -15,17 +15,17 @@ from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import native
-from spikemesh.lm.inference import Runtime
-from spikemesh.lm.loading import ARCHITECTURE, read_model_config
-from spikemesh.lm.model import MODEL_KEY, ModelConfig, read_model_file, write_model_file
-from spikemesh.lm.model.runtime_file import find_runtime_file
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, END_OF_TEXT, MAX_VOCAB_SIZE, Tokenizer, parse_tokenizer
 from spikemesh.lm.tokenizer.bpe import MAX_TOKEN_BYTES
+from spikemesh.models.loading import ARCHITECTURE, read_model_config
+from spikemesh.models.spiking.inference import Runtime
+from spikemesh.models.spiking.model import MODEL_KEY, ModelConfig, read_model_file, write_model_file
+from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.swarm.codec import decode_genesis, encode_genesis, read_metadata, read_tensor_file, write_tensors
 from spikemesh.swarm.crdt import Genesis
-from tests.lm.model.conftest import FULL_CONFIG
-from tests.lm.model.test_file_format import make_weights
 from tests.lm.tokenizer.strategies import any_bytes, tokenizers
+from tests.models.spiking.model.conftest import FULL_CONFIG
+from tests.models.spiking.model.test_file_format import make_weights
 from tests.support.tokenizer import TOKENIZER
 from tests.swarm.codec.examples import GENESIS
 

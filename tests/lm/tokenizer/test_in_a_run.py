@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.lm.loading import read_model
 from spikemesh.lm.tokenizer.library import describe_tokenizer
+from spikemesh.models.loading import read_model
 from tests.run.moderated import LOOPBACK, create_tiny_run, train
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 

@@ -13,10 +13,10 @@ import torch
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.model import ModelConfig, initialize
-from spikemesh.lm.model.weights import Floats
 from spikemesh.lm.train import TrainConfig, Trainer
-from tests.lm.model.conftest import LIF_CONFIG
+from spikemesh.models.spiking.model import ModelConfig, initialize
+from spikemesh.models.spiking.model.weights import Floats
+from tests.models.spiking.model.conftest import LIF_CONFIG
 
 OUTER_CONFIG = OuterConfig()
 

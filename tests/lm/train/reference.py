@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import InnerOptimizer, TrainConfig
 from spikemesh.lm.train.step import clip_and_step, next_token_loss
+from spikemesh.models.spiking.model import SpikingLM
 
 
 def train_step(

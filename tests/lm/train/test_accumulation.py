@@ -9,16 +9,16 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from spikemesh.lm.train.accumulation import MAX_NON_FINITE_STEPS, Batch, GradientAccumulator, accumulate_gradients
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
-from spikemesh.lm.layers import compiled
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
-from spikemesh.lm.train.accumulation import MAX_NON_FINITE_STEPS, Batch, GradientAccumulator, accumulate_gradients
-from tests.lm.model.conftest import FULL_CONFIG
+from spikemesh.models.spiking.layers import compiled
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
+from tests.models.spiking.model.conftest import FULL_CONFIG
 
 MakeTrainer = Callable[..., Trainer]
 OUT_OF_MEMORY = (

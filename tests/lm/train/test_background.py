@@ -26,11 +26,11 @@ from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.model import ModelConfig
-from spikemesh.lm.model.weights import Floats
 from spikemesh.lm.train import InnerOptimizer, TBPTTRunner, TrainConfig, Trainer
 from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.lm.worker import run_loop
+from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.models.spiking.model.weights import Floats
 from spikemesh.notices import Notice
 from spikemesh.swarm.crdt.moderation import Rollback
 from tests import hang

@@ -14,10 +14,10 @@ import torch
 import spikemesh
 from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.model import ModelConfig
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
 from spikemesh.lm.train.device import plan_screening
+from spikemesh.models.spiking.model import ModelConfig
 from tests.hang import HANG_S
 
 AUTO = {"device": "auto", "precision": "auto"}

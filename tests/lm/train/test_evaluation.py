@@ -11,9 +11,9 @@ import torch
 
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
-from spikemesh.lm.model import SpikingLM, initialize
 from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
-from tests.lm.model.conftest import FULL_CONFIG
+from spikemesh.models.spiking.model import SpikingLM, initialize
+from tests.models.spiking.model.conftest import FULL_CONFIG
 
 
 def test_loss_is_the_total_over_all_tokens_divided_by_their_bytes(text: Bytes) -> None:

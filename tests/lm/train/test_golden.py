@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.train import TrainConfig, make_optimizer
+from spikemesh.models.spiking.model import ModelConfig, initialize
 from tests.lm.train.reference import train_step
 from tests.support.tokenizer import make_tokenizer
 

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
 from torch import Tensor
 
 from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes, count_step
 from benchmarks.model.support.gpu_speed import plan_for_t4
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.layers import compiled, copy_head
-from spikemesh.lm.layers.connectivity import COPY_CHUNK_TOKENS
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
-from spikemesh.lm.model.blocks import Embedding
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import (
     DevicePlan,
@@ -22,9 +19,12 @@ from spikemesh.lm.train import (
     memory,
     stream_batches,
 )
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
 from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
-from tests.lm.model.conftest import CONFIGS, FULL_CONFIG
+from spikemesh.models.spiking.layers import compiled, copy_head
+from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
+from spikemesh.models.spiking.model.blocks import Embedding
+from tests.models.spiking.model.conftest import CONFIGS, FULL_CONFIG
 
 CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)
 TRAIN_CONFIG = TrainConfig(warmup_steps=1, inner_steps=12, batch_size=4, seq_len=48, learning_rate=0.01)

@@ -11,12 +11,12 @@ import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InvalidData
-from spikemesh.lm.model import SpikingLM
 from spikemesh.lm.train import InnerOptimizer, ParamGroup, TrainConfig, make_optimizer
 from spikemesh.lm.train.memory import estimate_moment_bytes
-from spikemesh.lm.train.newton_schulz import orthogonalize
+from spikemesh.lm.train.muon import orthogonalize
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
-from tests.lm.model.conftest import FULL_CONFIG
+from tests.models.spiking.model.conftest import FULL_CONFIG
 
 CONFIG = FULL_CONFIG.replace(num_layers=1)
 

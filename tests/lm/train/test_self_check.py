@@ -14,10 +14,10 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.models.spiking.model import initialize
 from spikemesh.swarm.codec import WEIGHT_ONE
 from tests.lm.train.test_trainer import finish_round, get_live_weights, make_remote_update, round_trip_state
 from tests.support.deltas import decode_delta

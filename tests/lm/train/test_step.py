@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.model import ModelConfig, Role, initialize
 from spikemesh.lm.train import TrainConfig, make_optimizer
+from spikemesh.models.spiking.model import ModelConfig, Role, initialize
 from tests.lm.train.reference import train_step
 
 

@@ -11,7 +11,6 @@ import torch
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
-from spikemesh.lm.model import ModelConfig, SpikingLM, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import (
     TBPTTRunner,
@@ -22,8 +21,9 @@ from spikemesh.lm.train import (
     stream_batches,
 )
 from spikemesh.lm.train.memory import count_carried_state_bytes
-from tests.lm.model.conftest import CONFIGS
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.lm.train.reference import train_step
+from tests.models.spiking.model.conftest import CONFIGS
 
 
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)

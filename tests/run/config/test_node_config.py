@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 import spikemesh
 from spikemesh.errors import DataError, StoreError
-from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import (
     NodeConfig,
@@ -215,8 +215,8 @@ def test_restarted_node_trains_on_its_saved_dataset(
 def test_no_train_option_persists(tmp_path: Path) -> None:
     """Otherwise a restarted node would begin to train, on the standard library."""
     folder = create_fake_run(tmp_path)
-    folder.write_config(prepare_join(tmp_path, None, {"train": False}, prepare_training, model=SPIKING_MODEL).config)
-    assert prepare_join(tmp_path, None, {}, prepare_training, model=SPIKING_MODEL).training is None
+    folder.write_config(prepare_join(tmp_path, None, {"train": False}, prepare_training, model=LANGUAGE_MODEL).config)
+    assert prepare_join(tmp_path, None, {}, prepare_training, model=LANGUAGE_MODEL).training is None
 
 
 def test_config_command_rejects_folder_without_a_run(tmp_path: Path, run: Run) -> None:  # noqa: F811

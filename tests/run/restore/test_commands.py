@@ -18,7 +18,7 @@ from safetensors.numpy import load_file
 from torch.nn.utils import prune
 
 import spikemesh
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import require_admin_key
 from spikemesh.run.merged_weights import read_merged_weights, read_records
@@ -59,7 +59,7 @@ def send_manifests(path: Path, forges: list[Forge]) -> None:
     config = replace(folder.read_config(), train=False)
 
     async def attack() -> None:
-        async with open_node(folder, config, model=SPIKING_MODEL, contact=None) as session, asyncio.timeout(HANG_S):
+        async with open_node(folder, config, model=LANGUAGE_MODEL, contact=None) as session, asyncio.timeout(HANG_S):
             node = session.node
             running = asyncio.ensure_future(node.run())
             await connect_to_run(session, None)

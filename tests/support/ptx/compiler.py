@@ -33,7 +33,7 @@ class Launch(NamedTuple):
 @contextmanager
 def intercept_launches(handle: Callable[[Launch], None]) -> Iterator[None]:
     """Within this context, the fused operations call `handle` instead of launching a kernel."""
-    with patch("spikemesh.lm.layers.fused.launch.run_kernel", lambda *fields: handle(Launch(*fields))):
+    with patch("spikemesh.models.spiking.layers.fused.launch.run_kernel", lambda *fields: handle(Launch(*fields))):
         yield
 
 
@@ -100,7 +100,7 @@ def compile_kernel(name: Any, arguments: Mapping[str, Any], *, num_warps: int, c
 
 def _find_kernel(name: str) -> Any:
     module, _, function = name.partition(".")
-    return getattr(import_module(f"spikemesh.lm.layers.fused.kernels.{module}"), function)
+    return getattr(import_module(f"spikemesh.models.spiking.layers.fused.kernels.{module}"), function)
 
 
 @cache

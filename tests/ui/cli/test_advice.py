@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.lm.model import ModelConfig, SpikingLM
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
 from tests.checkpoint.files import f32, write_safetensors
 from tests.ui.cli.conftest import Run

@@ -25,12 +25,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import spikemesh.lm.create
-import spikemesh.lm.inference
+import spikemesh.models.spiking.inference
 import spikemesh.run.create
 from spikemesh.errors import InsufficientMemory
-from spikemesh.lm.inference import sample
-from spikemesh.lm.model import initialize
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.spiking.inference import sample
+from spikemesh.models.spiking.model import initialize
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import encode_ticket
@@ -263,7 +263,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.ui.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))
     patch.setattr("spikemesh.ui.cli.commands.doctor.bench.run_in_process", refuse)
     patch.setattr("spikemesh.ui.demo.runner.create_run", refuse)
-    patch.setattr(spikemesh.lm.inference, "sample", sample_one_byte)
+    patch.setattr(spikemesh.models.spiking.inference, "sample", sample_one_byte)
     patch.setattr(spikemesh.lm.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
     patch.setattr(spikemesh.run.create, "_upload_to_buckets", nothing)
 

@@ -15,8 +15,8 @@ import pytest
 
 import spikemesh
 from spikemesh.errors import InsufficientMemory, StoreError, TicketError
-from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
@@ -222,7 +222,7 @@ def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None
     code, out, _ = run("init", tmp_path / "of mine", "--preset", "tiny", "--data", text)
     assert code == 0 and f"spikemesh join {quote_path(tmp_path / 'of mine')}" in out
     for name in ("library", "of mine"):
-        setup = prepare_join(tmp_path / name, None, {}, prepare_training, model=SPIKING_MODEL)
+        setup = prepare_join(tmp_path / name, None, {}, prepare_training, model=LANGUAGE_MODEL)
         assert setup.training is not None and decode_dataset(setup.training.config.data) == text
 
 
@@ -233,7 +233,7 @@ def test_node_folder_cannot_be_dataset_folder(run: Run, tmp_path: Path, monkeypa
     code, _, err = run("init", ".", "--preset", "tiny", "--data", ".")
     assert code == 3 and "contains other files" in err and [*tmp_path.iterdir()] == [tmp_path / "words.txt"]
     assert run("init", "run", "--preset", "tiny", "--data", ".")[0] == 0
-    assert prepare_join("run", None, {}, prepare_training, model=SPIKING_MODEL).training is not None
+    assert prepare_join("run", None, {}, prepare_training, model=LANGUAGE_MODEL).training is not None
     code, _, err = run("join", "run", "--data", "run")
     assert code == 8 and "is the dataset's folder" in err
 
@@ -276,7 +276,7 @@ def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path
 
 def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
     with pytest.raises(TicketError, match=r"applies only to a ticket.*--folder"):
-        prepare_join(new_run.path, tmp_path / "other", {"train": False}, prepare_training, model=SPIKING_MODEL)
+        prepare_join(new_run.path, tmp_path / "other", {"train": False}, prepare_training, model=LANGUAGE_MODEL)
 
 
 def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:

@@ -18,10 +18,10 @@ import pytest
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.benchmark import StepTimes, extrapolate_round
-from spikemesh.lm.layers import BlockSparseLinear
-from spikemesh.lm.planner import find_t4_speed
+from spikemesh.lm.plan.planner import find_t4_speed
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.benchmark import StepTimes, extrapolate_round
+from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
@@ -154,13 +154,15 @@ def test_fused_part_is_compared_and_timed_or_says_why_not(
         raise RuntimeError("an illegal memory access")
 
     assert run_fused_part().keys() == {"ok", "fused_kernels", "warnings"}
-    for module in ("lm.model.fused_check", "ui.cli.commands.doctor.bench_parts"):
+    for module in ("models.spiking.model.fused_check", "ui.cli.commands.doctor.bench_parts"):
         monkeypatch.setattr(f"spikemesh.{module}.explain_unsupported", lambda *_: None)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
-    monkeypatch.setattr("spikemesh.lm.model.fused_check._compare_on_gpu", lambda *_: "wrong result for the copy head")
+    monkeypatch.setattr(
+        "spikemesh.models.spiking.model.fused_check._compare_on_gpu", lambda *_: "wrong result for the copy head"
+    )
     assert "the copy head" in run_fused_part()["fused_failed"]
 
-    monkeypatch.setattr("spikemesh.lm.model.fused_check._compare_on_gpu", lambda *_: None)
+    monkeypatch.setattr("spikemesh.models.spiking.model.fused_check._compare_on_gpu", lambda *_: None)
     monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", lambda model, _: model)
     report = run_fused_part()
     assert report["ok"] and report["fused_speed"]["plan"]["fused"] and report["fused_fp16"]["error"] > 0

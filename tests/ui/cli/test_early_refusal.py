@@ -28,7 +28,7 @@ TICKET = encode_ticket(bytes(32), [PeerAddress(id=bytes(32), addresses=("127.0.0
 REAL_WORK = (
     "spikemesh.lm.data.sources.list_local_files",
     "spikemesh.lm.data.sources.list_standard_library",
-    "spikemesh.lm.model.ModelWeights.from_flat",
+    "spikemesh.models.spiking.model.ModelWeights.from_flat",
     "spikemesh.ui.dashboard.report._sample_current_model",
     "spikemesh.diloco.attached.node.describe_model",
     "spikemesh.run.admin.commands._send",

@@ -19,17 +19,17 @@ from pyarrow import parquet
 
 import spikemesh
 from spikemesh.lm.data import DocumentStream, formats
-from spikemesh.lm.evaluation import Evaluation
-from spikemesh.lm.inference import Runtime, score_documents
-from spikemesh.lm.inference.runtime import Session
-from spikemesh.lm.loading import load_model_file, read_model
-from spikemesh.lm.model import ModelConfig, initialize
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
+from spikemesh.models.evaluation import Evaluation
+from spikemesh.models.loading import load_model_file, read_model
+from spikemesh.models.spiking.inference import Runtime, score_documents
+from spikemesh.models.spiking.inference.runtime import Session
+from spikemesh.models.spiking.model import ModelConfig, initialize
 from spikemesh.utils.units import nats_to_bits
 from tests.hang import HANG_S
-from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES
 from tests.machine import ODD_LETTER
+from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__).read_bytes()[:20_000]

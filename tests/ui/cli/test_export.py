@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.model import build_model_metadata, read_model_file
+from spikemesh.models.loading import load_model_file
+from spikemesh.models.spiking.model import build_model_metadata, read_model_file
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from tests.support.dense_model import DenseModel
 from tests.ui.cli.conftest import Run

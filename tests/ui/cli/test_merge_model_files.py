@@ -14,15 +14,15 @@ from safetensors.torch import load_file
 import spikemesh
 from spikemesh import checkpoint
 from spikemesh.errors import CheckpointError
-from spikemesh.lm.inference import Runtime, Session
-from spikemesh.lm.loading import read_model
-from spikemesh.lm.model import ModelConfig, SpikingLM, read_model_file, write_model_file
-from spikemesh.lm.model.runtime_file import find_runtime_file
-from spikemesh.lm.model.runtime_index import INDEX_NAME
+from spikemesh.models.loading import read_model
+from spikemesh.models.spiking.inference import Runtime, Session
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, read_model_file, write_model_file
+from spikemesh.models.spiking.model.runtime_file import find_runtime_file
+from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
-from tests.lm.model.conftest import FULL_CONFIG
-from tests.lm.model.test_file_format import TOKENS, make_weights
+from tests.models.spiking.model.conftest import FULL_CONFIG
+from tests.models.spiking.model.test_file_format import TOKENS, make_weights
 from tests.support.dense_model import DenseModel
 from tests.support.tokenizer import OTHER_TOKENIZER
 from tests.ui.cli.conftest import Run

@@ -16,12 +16,12 @@ import torch
 
 from spikemesh import merge
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.inference import Runtime, generate
-from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.model import ModelConfig, initialize, write_model_file
+from spikemesh.models.loading import load_model_file
+from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.model import ModelConfig, initialize, write_model_file
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.hang import HANG_S
-from tests.lm.inference.handmade import make_reciting_model
+from tests.models.spiking.inference.handmade import make_reciting_model
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run
 
@@ -99,7 +99,7 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
         yield from "é\x1b[2J€".encode() + b"\xff." + "€".encode()[:2]
 
     pieces = list[str]()
-    monkeypatch.setattr("spikemesh.lm.inference.sample", written)
+    monkeypatch.setattr("spikemesh.models.spiking.inference.sample", written)
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]

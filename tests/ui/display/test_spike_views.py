@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from rich.cells import cell_len
 
-from spikemesh.lm.inference.watch import CopySource, SpikeTrace
+from spikemesh.models.spiking.inference.watch import CopySource, SpikeTrace
 from spikemesh.ui.display.raster import render_raster
 from spikemesh.ui.display.spike_figure import FORMATS, MAX_POPULATIONS, SpikeFigure
 

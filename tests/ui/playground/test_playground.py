@@ -15,18 +15,18 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect
 
 from docs.playground import build
-from spikemesh.lm.inference import Runtime, generate, score_documents
-from spikemesh.lm.inference.runtime import Sampler
-from spikemesh.lm.inference.sampling import start_text
-from spikemesh.lm.inference.watch import watch
-from spikemesh.lm.model import ModelConfig, read_model_file, write_model_file
-from spikemesh.lm.model.quantization import WeightFormat
-from spikemesh.lm.pretrained import SHIPPED_FILE
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.models.spiking.inference import Runtime, generate, score_documents
+from spikemesh.models.spiking.inference.runtime import Sampler
+from spikemesh.models.spiking.inference.sampling import start_text
+from spikemesh.models.spiking.inference.watch import watch
+from spikemesh.models.spiking.model import ModelConfig, read_model_file, write_model_file
+from spikemesh.models.spiking.model.quantization import WeightFormat
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 from tests.hang import HANG_S
-from tests.lm.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
-from tests.lm.inference.reference import make_random_weights
 from tests.machine import skip_unsupported
+from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
+from tests.models.spiking.inference.reference import make_random_weights
 from tests.support.playground import (
     launch_chromium,
     open_idle_worker,

@@ -31,7 +31,7 @@ join_module = import_module("spikemesh.ui.cli.commands.join")
 PROGRAM = """
 import json, resource, sys, threading
 import torch
-from spikemesh.lm.layers import LIF
+from spikemesh.models.spiking.layers import LIF
 from spikemesh.utils.system.memory import keep_freed_memory
 
 keeps = "keep" in sys.argv

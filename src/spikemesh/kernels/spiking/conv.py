@@ -2,7 +2,7 @@
 
     y[d, t] = sum over k of weight[d, k] * x[d, t - k]
 
-`lm/layers/conv.py` has the torch reference implementation. All arrays are contiguous float32.
+`models/spiking/layers/conv.py` has the torch reference implementation. All arrays are contiguous float32.
 
 Shapes: D channels, L tokens, B batch, K taps.
 """

@@ -5,7 +5,7 @@ Each recent token votes for itself with the strength `weight[n] * decay[age]`, w
 
     output[x] = logit[x] + gain * log(1 + votes[x] * exp(-damping * logit[x]))
 
-`lm/layers/copy_head.py` explains this, and has the torch reference implementation.
+`models/spiking/layers/copy_head.py` explains this, and has the torch reference implementation.
 
 Shapes: T tokens of history, L tokens that get logits (the last L of the history), B batch, V vocabulary, K maximum
 match length, W window.

@@ -6,7 +6,7 @@
 
 Here x is the input current, s is the event, and u and v are the membrane potential before and after the reset.
 
-`lm/layers/functional.py` has the gradient equations and the torch reference implementation. Events and potentials
+`models/spiking/layers/functional.py` has the gradient equations and the torch reference implementation. Events and potentials
 match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction, and
 that the unit is a power of two.
 

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data.documents import Text, find_spaced_slices, to_documents
-from spikemesh.lm.tokenizer.bpe import BLOCK_BYTES, END_OF_TEXT, Tokenizer, Tokens
+from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, TextTokenizer, Tokens
 
 NUM_PROBES = 64
 PROBE_BYTES = 2048
@@ -35,7 +35,7 @@ class TokenizedText:
         num_bytes: The size of the text.
     """
 
-    def __init__(self, text: Text, tokenizer: Tokenizer) -> None:
+    def __init__(self, text: Text, tokenizer: TextTokenizer) -> None:
         self.text = to_documents(text)
         self.tokenizer = tokenizer
         self.num_bytes = len(text)
@@ -57,7 +57,9 @@ class TokenizedText:
         pieces = []
         for part in find_spaced_slices(self.num_bytes, num_pieces, piece_bytes):
             first, *others = (self.tokenizer.encode(bytes(document)) for document in self.text[part].documents)
-            pieces.append(np.concatenate([first, *(np.append(END_OF_TEXT, tokens) for tokens in others)]))
+            pieces.append(
+                np.concatenate([first, *(np.append(self.tokenizer.end_of_text, tokens) for tokens in others)])
+            )
         return pieces
 
     def estimate_bytes(self, num_tokens: int) -> int:
@@ -99,7 +101,7 @@ class TokenizedText:
         """Yield the tokens from the byte offset `start` to the end of the text, in pieces."""
         for document, offset in self.text.iter_documents(start):
             if offset == 0:
-                yield np.array([END_OF_TEXT], np.int64)
+                yield np.array([self.tokenizer.end_of_text], np.int64)
             rest = memoryview(document)[offset:] if isinstance(document, bytes) else document[offset:]
             yield from self.tokenizer.iter_encode(rest, block_bytes)
 

@@ -9,7 +9,7 @@ from spikemesh.lm.data.batches import TokenizedText
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.listing import PIECE_BYTES
 from spikemesh.lm.data.reader import PieceReader
-from spikemesh.lm.tokenizer.bpe import Tokenizer, Tokens
+from spikemesh.lm.tokenizer.protocol import TextTokenizer, Tokens
 
 NUM_KEPT_PIECES = 4
 MAX_KEPT_PIECE_BYTES = 2 * PIECE_BYTES
@@ -55,7 +55,7 @@ class RandomText:
                 self._bytes_until_next_piece = PIECE_BYTES  # Trying on every call would make each wait for a timeout.
         return self._text
 
-    def draw_sequences(self, tokenizer: Tokenizer, num_sequences: int, num_tokens: int) -> Tokens:
+    def draw_sequences(self, tokenizer: TextTokenizer, num_sequences: int, num_tokens: int) -> Tokens:
         """Return the tokens [num_sequences, num_tokens] at random places. Raise as `read_text` does."""
         text = TokenizedText(self.read_text(), tokenizer)
         starts = self._rng.integers(text.num_bytes, size=num_sequences)

@@ -30,7 +30,7 @@ from spikemesh.errors import DataError
 from spikemesh.lm.data.batches import TokenizedText
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.data.reader import MAX_PIECE_BYTES
-from spikemesh.lm.tokenizer.bpe import Tokenizer, Tokens
+from spikemesh.lm.tokenizer.protocol import TextTokenizer, Tokens
 
 MIX_BYTES = 32 << 20
 """An epoch starts once this much text is open, and further pieces are opened to keep this much of it unread."""
@@ -139,7 +139,7 @@ class SpanStream:
     def __init__(
         self,
         pieces: Pieces,
-        tokenizer: Tokenizer,
+        tokenizer: TextTokenizer,
         *,
         seq_len: int,
         span_sequences: int = 1,

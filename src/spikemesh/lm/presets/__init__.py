@@ -2,8 +2,9 @@
 
 A preset is a TOML file with the sections `[model]` (architecture), `[train]` (local training) and `[outer]` (the outer
 optimizer, as in DiLoCo). Each section lists the values that differ from the defaults. The built-in presets are the
-files in this folder, and users can pass the path of their own file. An override replaces one value and is addressed by
-a dotted key, such as `model.d_model`.
+files in this folder, and describe spiking models. Users can pass the path of their own file.
+
+An override replaces one value and is addressed by a dotted key, such as `model.d_model`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from importlib.resources import files
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -25,8 +26,9 @@ from spikemesh.utils.files.text import to_utf8
 
 if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterConfig
-    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.family import Family
     from spikemesh.lm.train import TrainConfig
+    from spikemesh.swarm.crdt import Genesis
     from spikemesh.utils.config import BaseConfig
 
 _FILES = {Path(file.name).stem: file for file in files(__name__).iterdir() if file.name.endswith(".toml")}
@@ -53,19 +55,40 @@ COMMON_NAMES = {
 
 
 class Preset(NamedTuple):
-    """The three configs of a run, one per TOML section."""
+    """A run's model and its two other configs, one per TOML section."""
 
-    model: ModelConfig
+    family: Family
     train: TrainConfig
     outer: OuterConfig
 
+    @property
+    def model(self) -> Any:
+        """The section `[model]`, as an instance of the family's `Config`."""
+        return self.family.config
 
-def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Preset:
+
+def read_preset(genesis: Genesis) -> Preset:
+    """Return the model and the configs of a run. Raise as `read_family` does."""
+    from spikemesh.diloco.outer import OuterConfig
+    from spikemesh.lm.registry import read_family
+    from spikemesh.lm.train import TrainConfig
+
+    return Preset(read_family(genesis), TrainConfig.from_run(genesis.train), OuterConfig.from_run(genesis.outer))
+
+
+def load_preset(
+    preset: str | Path | None,
+    overrides: Mapping[str, object] = {},
+    family_class: type[Family] | None = None,
+    model_files: Mapping[str, bytes] = {},
+) -> Preset:
     """Load a preset and apply overrides to it.
 
     Args:
-        preset: The name of a built-in preset, or the path of a TOML file.
+        preset: The name of a built-in preset, or the path of a TOML file. None gives the family's defaults.
         overrides: Values by dotted key, such as `{"model.d_model": 256}`.
+        family_class: The model's family. None is the spiking model.
+        model_files: See `Family.files`.
 
     Raises:
         ValueError: The preset or a key does not exist, or a value has the wrong type or is out of bounds.
@@ -76,32 +99,19 @@ def load_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> Pre
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{str(preset)!r} is not valid TOML: {error}") from error
     try:
-        return build_preset({**flatten_sections(sections), **overrides})
+        return build_preset({**flatten_sections(sections), **overrides}, family_class, model_files)
     except ValueError as error:
-        if preset in _FILES:
+        if preset is None or preset in _FILES:
             raise
         source = f"{preset} with the overrides" if overrides else preset
         raise ValueError(f"{source}: {error}") from error
 
 
-def find_closest_preset(model: ModelConfig) -> str:
-    """Return the built-in preset that differs in the fewest values. Size breaks a tie."""
-
-    def measure_distance(name: str) -> tuple[int, int]:
-        other = load_preset(name).model
-        values = other.to_dict()
-        num_different = sum(values.get(key) != value for key, value in model.to_dict().items())
-        return num_different, abs(other.layout.num_weights - model.layout.num_weights)
-
-    return min(PRESET_NAMES, key=measure_distance)
-
-
-def format_preset(preset: str | Path, overrides: Mapping[str, object] = {}) -> str:
-    """Return a preset as TOML that lists every key with its description. The file's leading comment is preserved."""
+def format_preset(preset: str | Path | None, configs: Preset) -> str:
+    """Return `configs` as TOML that lists every key with its description, after the leading comment of `preset`."""
     lines = [*takewhile(lambda line: line.startswith("#"), _read_toml(preset).splitlines())]
-    model, train, outer = load_preset(preset, overrides)
-    lines += ["", "[model]", *_format_fields(model)]
-    lines += ["", "[train]", *_format_fields(train), "", "[outer]", *_format_fields(outer)]
+    lines += ["", "[model]", *_format_fields(configs.model)]
+    lines += ["", "[train]", *_format_fields(configs.train), "", "[outer]", *_format_fields(configs.outer)]
     return "\n".join(lines) + "\n"
 
 
@@ -135,31 +145,37 @@ def flatten_sections(sections: Mapping[str, object]) -> dict[str, object]:
     return values
 
 
-def build_preset(values: Mapping[str, object]) -> Preset:
-    """Build the three configs from values by dotted key. Missing keys take their defaults.
+def build_preset(
+    values: Mapping[str, object], family_class: type[Family] | None = None, model_files: Mapping[str, bytes] = {}
+) -> Preset:
+    """Build the three configs from values by dotted key. Missing keys take the family's defaults.
 
     Raises:
         ValueError: A key is unknown, or a value has the wrong type or is out of bounds.
     """
     # Imported here so that commands which only need the preset names start quickly.
     from spikemesh.diloco.outer import OuterConfig
-    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.family import Family
+    from spikemesh.lm.registry import DEFAULT_FAMILY, find_family
     from spikemesh.lm.train import TrainConfig
 
-    classes: Mapping[str, type[BaseConfig]] = {"model": ModelConfig, "train": TrainConfig, "outer": OuterConfig}
+    family_class = family_class or find_family(DEFAULT_FAMILY)
+    values = {**Family.defaults, **family_class.defaults, **values}
+    shown = DEFAULT_PRESET if family_class.name == DEFAULT_FAMILY else "defaults --model MODEL"
+    classes: Mapping[str, type[BaseConfig]] = {"model": family_class.Config, "train": TrainConfig, "outer": OuterConfig}
     valid_keys = [f"{section}.{name}" for section, cls in classes.items() for name in cls.__struct_fields__]
     sections: dict[str, dict[str, object]] = {section: {} for section in classes}
     for key, value in values.items():
         if key not in valid_keys:
             raise ValueError(
                 f"unknown config key {key!r}{_suggest_key(key, valid_keys)}"
-                " (`spikemesh init --show nano` lists all keys)"
+                f" (`spikemesh init --show {shown}` lists all keys)"
             )
         section, _, name = key.partition(".")
         sections[section][name] = value
     try:
-        model = ModelConfig.from_dict(sections["model"])
-        return Preset(model, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
+        family = family_class(family_class.Config.from_dict(sections["model"]), model_files)
+        return Preset(family, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
     except InvalidData as error:
         raise ValueError(str(error)) from error
 
@@ -172,7 +188,9 @@ def _suggest_key(key: str, valid_keys: Sequence[str]) -> str:
     return f"; did you mean {keys_by_name[matches[0]]}?" if matches else ""
 
 
-def _read_toml(preset: str | Path) -> str:
+def _read_toml(preset: str | Path | None) -> str:
+    if preset is None:
+        return ""
     if preset in _FILES:
         return _FILES[str(preset)].read_text(encoding="utf-8")
     with os_errors("reading", Path(preset)):
@@ -195,10 +213,10 @@ def _parse_value(text: str) -> object:
 
 def _format_fields(config: BaseConfig) -> Iterator[str]:
     """Yield one TOML line per field, with its description as a comment."""
-    from spikemesh.lm.model import ModelConfig
+    from spikemesh.lm.family import FamilyConfig
 
     for field in msgspec.structs.fields(config):
-        if field.name == "merges" and isinstance(config, ModelConfig) and config.merges:
+        if field.name == "merges" and isinstance(config, FamilyConfig) and config.merges:
             yield f"# merges is too long to show. It holds a tokenizer of {len(config.tokenizer):,} tokens."
             yield "# Copy it from the original file, or `init` learns a new one."
             continue

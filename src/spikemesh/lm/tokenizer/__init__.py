@@ -1,8 +1,17 @@
-"""The model's byte-level BPE tokenizer. docs/design/tokenizer.md specifies it.
+"""The protocol of all tokenizers, and our byte-level BPE, which docs/design/tokenizer.md specifies.
 
 `bpe.py` validates merges, and encodes with the C runtime. Only `library.py` knows the `tokenizers` library.
 """
 
 from spikemesh.lm.tokenizer.bpe import BYTE_VOCAB_SIZE, END_OF_TEXT, MAX_VOCAB_SIZE, Tokenizer, parse_tokenizer
+from spikemesh.lm.tokenizer.protocol import TextTokenizer, Tokens
 
-__all__ = ["BYTE_VOCAB_SIZE", "END_OF_TEXT", "MAX_VOCAB_SIZE", "Tokenizer", "parse_tokenizer"]
+__all__ = [
+    "BYTE_VOCAB_SIZE",
+    "END_OF_TEXT",
+    "MAX_VOCAB_SIZE",
+    "TextTokenizer",
+    "Tokenizer",
+    "Tokens",
+    "parse_tokenizer",
+]

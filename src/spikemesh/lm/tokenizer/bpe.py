@@ -10,14 +10,13 @@ import base64
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any, Protocol, SupportsBytes
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels import native
-
-Tokens = npt.NDArray[np.int64]
+from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, LazyBytes, Tokens
 
 END_OF_TEXT = 256
 """The token that precedes each document. It has no bytes, and no text is encoded as it."""
@@ -25,15 +24,7 @@ BYTE_VOCAB_SIZE = 257
 """The number of tokens of a tokenizer without merges."""
 MAX_VOCAB_SIZE = 1 << 16
 MAX_TOKEN_BYTES = 32
-BLOCK_BYTES = 1 << 16
 HASH_BYTES = 8
-
-
-class LazyBytes(Protocol):
-    """Bytes, or a view of them whose slices are read on demand."""
-
-    def __len__(self) -> int: ...
-    def __getitem__(self, part: slice, /) -> SupportsBytes | memoryview: ...
 
 
 class Tokenizer:
@@ -58,6 +49,8 @@ class Tokenizer:
     Raises:
         ValueError: If there are too many merges, or if one joins unknown tokens, is too long or repeats another token.
     """
+
+    end_of_text = END_OF_TEXT
 
     def __init__(self, merges: Iterable[Sequence[int]] = ()) -> None:
         self.merges = tuple((left, right) for left, right in merges)

@@ -1,24 +1,22 @@
-from .config import TrainConfig
-from .device import DevicePlan, make_optimizer, plan_training
+from .config import DevicePlan, ParamGroup, TrainConfig
+from .device import plan_training
 from .evaluation import EVAL_BYTES, evaluate_loss, held_out_loss
 from .ngram_baseline import bigram_loss
-from .optimizer import InnerOptimizer
-from .param_groups import ParamGroup
-from .tbptt import TBPTTRunner, stream_batches
-from .trainer import Trainer
+from .step import Batch, DeviceModel, TrainingStep
+from .trainer import Trainer, stream_batches
 
 __all__ = [
     "EVAL_BYTES",
+    "Batch",
+    "DeviceModel",
     "DevicePlan",
-    "InnerOptimizer",
     "ParamGroup",
-    "TBPTTRunner",
     "TrainConfig",
     "Trainer",
+    "TrainingStep",
     "bigram_loss",
     "evaluate_loss",
     "held_out_loss",
-    "make_optimizer",
     "plan_training",
     "stream_batches",
 ]

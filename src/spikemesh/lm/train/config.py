@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Annotated, Literal, Self
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal, NamedTuple, Self
 
 from msgspec import Meta
 
@@ -26,6 +27,13 @@ SCREENING_ROUND_SHARE = 1 / 32
 
 CHANGE_PER_STEP = 0.85
 """A round's steps add up like a random walk whose steps have about this size, relative to the learning rate."""
+
+MIN_FUSED_MICRO_BATCH = 8
+"""The smallest micro-batch at which the fused kernels read memory efficiently.
+
+They store activations as [neurons, tokens, sequences], and read eight tokens of a neuron at once. With 8 sequences of
+16-bit values, that is a cache line of 128 bytes.
+"""
 
 
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
@@ -71,6 +79,10 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         float, Meta(ge=0, le=1, description="Root mean square of Muon's step, as a fraction of the matrix's LR.")
     ] = 0.5
     """With the default, both optimizers suit the same LR. Half of it lost to AdamW, alone and in a swarm."""
+    step_size: Annotated[
+        float, Meta(ge=0, le=1e6, description="Root mean square of a first step, over the LR. It sets limits only.")
+    ] = 1.0
+    """It is 1 for AdamW. If a family has optimizers of its own, `init` measures it."""
     beta1: Annotated[float, Meta(ge=0, le=0.9999, description="Momentum of Muon and AdamW.")] = 0.9
     swarm_beta1: Annotated[
         float, Meta(ge=0, le=0.9999, description="Used instead of beta1 while other workers train too. 0 disables.")
@@ -117,11 +129,12 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         round's learning rates. Weight decay adds at most `weight_decay` times as much for weights of size 1. The factor
         2 is a safety margin.
         """
-        return 2 * (1 + self.weight_decay) * total_lr
+        return 2 * (max(1, self.step_size) + self.weight_decay) * total_lr
 
     def estimate_change(self, progress: float) -> float:
         """Estimate the root-mean-square change of the weights in a member's round, at this fraction of the budget."""
-        return CHANGE_PER_STEP * self.compute_lr(progress, self.learning_rate) * math.sqrt(self.inner_steps)
+        lr = self.compute_lr(progress, self.learning_rate)
+        return CHANGE_PER_STEP * self.step_size * lr * math.sqrt(self.inner_steps)
 
     def compute_lr(self, progress: float, last_lr: float) -> float:
         """Return the learning rate of a worker's next step, in a warmup-stable-decay schedule (Hu et al. 2024).
@@ -144,3 +157,61 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         for step in range(num_steps):
             lr = self.compute_lr(step / num_steps, lr)
             yield lr
+
+
+class ParamGroup(NamedTuple):
+    """The optimizer options that a group of parameters shares."""
+
+    lr_multiplier: float
+    weight_decay: float
+    allows_muon: bool = False
+    """Whether Muon updates these parameters if the config chooses it. Their last two axes must be matrices."""
+    is_head: bool = False
+    """Whether `InnerOptimizer.floor_second_moments` applies to them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DevicePlan:
+    """Where and how a worker computes its training steps. `plan_training` chooses a plan that fits the machine.
+
+    Attributes:
+        device: "cpu", "cuda" or "mps". Tests and benchmarks also use torch's "meta" device, whose tensors have shapes
+            but no data, to count the memory and operations of a GPU step without a GPU.
+        precision: The number format of matrix products: "fp32", "bf16" or "fp16". Everything else is float32.
+        micro_batch: Sequences per forward and backward pass. A larger batch is split, and its gradients are summed.
+        checkpointing: Whether the backward pass recomputes each block's activations to save memory.
+        fused: Whether the model runs with its family's own kernels (see `Family.can_fuse`).
+    """
+
+    device: str = "cpu"
+    precision: str = "fp32"
+    micro_batch: int
+    checkpointing: bool = False
+    fused: bool = False
+
+    def shrink(self, *, has_checkpointing: bool = True) -> DevicePlan | None:
+        """Return the next plan to try if this one does not fit in memory, or None if this is the smallest.
+
+        Memory can be saved by checkpointing, which makes a step a third slower, or by halving the micro-batch.
+        """
+        if self.device == "cpu":
+            is_halving_cheap = self.micro_batch > 1
+        elif self.fused:  # Halving is cheap until the kernels' memory reads become too small.
+            is_halving_cheap = self.micro_batch > MIN_FUSED_MICRO_BATCH
+        else:  # The plain layers are limited by the number of kernel launches, which halving doubles.
+            is_halving_cheap = False
+        if is_halving_cheap:
+            return replace(self, micro_batch=self.micro_batch // 2)
+        if has_checkpointing and not self.checkpointing:
+            return replace(self, checkpointing=True)
+        if self.micro_batch > 1:  # Half as many sequences may fit without checkpointing.
+            return replace(self, micro_batch=self.micro_batch // 2, checkpointing=False)
+        return None
+
+    def __str__(self) -> str:
+        parts = [self.device, self.precision, f"micro-batch {self.micro_batch}"]
+        if self.checkpointing:
+            parts.append("activation checkpointing")
+        if self.fused:
+            parts.append("fused kernels")
+        return ", ".join(parts)

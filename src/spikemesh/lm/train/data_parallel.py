@@ -17,33 +17,35 @@ from contextlib import contextmanager
 from typing import Any
 
 import msgspec
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.data.stream import BatchStream
-from spikemesh.lm.model import ModelConfig, SpikingLM
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, explain_out_of_memory
-from spikemesh.lm.train.agreement import check_device
-from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.device import DevicePlan, plan_training
-from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
+from spikemesh.lm.family import Family
+from spikemesh.lm.reference import check_device, compute_reference_losses, losses_agree
+from spikemesh.lm.registry import explain_other_code, find_family
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.device import plan_training
+from spikemesh.lm.train.failures import explain_out_of_memory
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 
 
 class _Setup(msgspec.Struct, tag=True):
     """What another rank needs to build the model."""
 
+    family: str
     model: dict[str, Any]
+    files: dict[str, bytes]
+    reference_losses: list[float]
     train: dict[str, Any]
     plan: DevicePlan
     micro_batch: int
 
 
 class _Step(msgspec.Struct, tag=True):
-    step: int
+    pass
 
 
 class _Reset(msgspec.Struct, tag=True):
@@ -58,9 +60,7 @@ def init_ranks() -> Ranks:
     return Ranks()
 
 
-def send_setup(
-    ranks: Ranks, config: ModelConfig, train_config: TrainConfig, plan: DevicePlan, micro_batch: int = 0
-) -> None:
+def send_setup(ranks: Ranks, family: Family, train_config: TrainConfig, plan: DevicePlan, micro_batch: int = 0) -> None:
     """On rank 0, wait until the other ranks have built the model. Raise `SpikemeshError` if one of them cannot.
 
     Each rank takes the device type and the precision from `plan`, and passes `micro_batch` to `plan_training`.
@@ -70,7 +70,16 @@ def send_setup(
             f"the run's batches have {train_config.batch_size} sequences, which is too few for {ranks.size} processes. "
             "Start fewer processes, or start several workers."
         )
-    ranks.send(_Setup(config.to_dict(), train_config.to_dict(), plan, micro_batch))
+    setup = _Setup(
+        family=family.name,
+        model=family.config.to_dict(),
+        files=dict(family.files),
+        reference_losses=compute_reference_losses(family).ravel().tolist(),
+        train=train_config.to_dict(),
+        plan=plan,
+        micro_batch=micro_batch,
+    )
+    ranks.send(setup)
     _check_other_ranks(ranks)
 
 
@@ -108,31 +117,33 @@ def follow(ranks: Ranks) -> None:
             return
         if isinstance(message, _Setup):
             with _share_errors(ranks):
-                model, runner = _build(ranks, message)
+                step = _build(ranks, message)
         elif isinstance(message, _Step):
-            runner.follow_step(model, message.step)
+            step.follow()
         else:
-            runner.reset()
+            step.reset()
 
 
-def _build(ranks: Ranks, setup: _Setup) -> tuple[SpikingLM, DataParallelRunner]:
-    config = ModelConfig.from_dict(setup.model)
+def _build(ranks: Ranks, setup: _Setup) -> DataParallelStep:
+    family_class = find_family(setup.family)
+    family = family_class(family_class.Config.from_dict(setup.model), setup.files)
+    if not losses_agree(compute_reference_losses(family), setup.reference_losses):  # It may run on another machine.
+        raise explain_other_code(family.name, "it computes another reference loss")
     train_config = TrainConfig.from_dict(setup.train)
     if setup.plan.device == "cuda":
         _select_gpu()
     plan = plan_training(
-        config,
+        family,
         train_config,
         device=setup.plan.device,
         precision=setup.plan.precision,
         micro_batch=setup.micro_batch,
         is_worker=False,
     )
-    check_device(config, train_config, plan)
+    check_device(family, train_config, plan)
     with explain_out_of_memory():
-        model = SpikingLM(config).to(plan.device)
-    no_batches = stream_batches(np.empty(0, np.uint8), config.tokenizer, train_config, seed=0)
-    return model, DataParallelRunner(ranks, no_batches, train_config, accumulator=GradientAccumulator(plan))
+        module = family.build()
+    return DataParallelStep(ranks, DeviceModel(family, module, plan), train_config)
 
 
 def _select_gpu() -> None:
@@ -147,13 +158,11 @@ def _select_gpu() -> None:
     torch.cuda.set_device(index)
 
 
-class DataParallelRunner(TBPTTRunner):
-    """A `TBPTTRunner` that splits each batch between the ranks. Each rank carries the neuron state of its own rows."""
+class DataParallelStep(TrainingStep):
+    """A `TrainingStep` that splits each batch between the ranks. Each rank carries the state of its own rows."""
 
-    def __init__(
-        self, ranks: Ranks, batches: BatchStream, config: TrainConfig, *, accumulator: GradientAccumulator
-    ) -> None:
-        super().__init__(batches, config, accumulator=accumulator)
+    def __init__(self, ranks: Ranks, model: DeviceModel, config: TrainConfig) -> None:
+        super().__init__(model, config)
         self._ranks = ranks
         first_row = config.batch_size * ranks.rank // ranks.size
         end_row = config.batch_size * (ranks.rank + 1) // ranks.size
@@ -164,27 +173,28 @@ class DataParallelRunner(TBPTTRunner):
             self._ranks.send(_Reset())
         super().reset()
 
-    def follow_step(self, model: SpikingLM, step: int) -> None:
-        """On a rank other than 0, receive the batch of `step` and contribute to its gradient."""
-        config = self._config
+    def follow(self) -> None:
+        """On a rank other than 0, receive a batch and contribute to its gradient."""
+        config = self.config
         tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
         resets = None if config.tbptt_sequences == 1 else torch.empty(config.batch_size, dtype=torch.bool)
-        self.backward(model, step, Batch(tokens, resets))
+        self.backward(Batch(tokens, resets))
 
-    def backward(self, model: SpikingLM, step: int, batch: Batch) -> tuple[Tensor, Tensor]:
+    def backward(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Compute the gradient of rank 0's whole batch. Only the result on rank 0 is meaningful."""
         if self._ranks.rank == 0:
-            self._ranks.send(_Step(step))
+            self._ranks.send(_Step())
+        trained = [weights for weights in self.model.module.parameters() if weights.requires_grad]
         tokens = self._ranks.broadcast_(batch.tokens.contiguous())
         resets = None if batch.resets is None else self._ranks.broadcast_(batch.resets)
-        for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in model.parameters()]:
+        for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in self.model.module.parameters()]:
             work.wait()
         with _share_errors(self._ranks):
-            loss, _ = super().backward(model, step, Batch(tokens, resets).select_rows(self._rows))
-        for weights in model.parameters():
+            loss, _ = super().backward(Batch(tokens, resets).select_rows(self._rows))
+        for weights in trained:
             weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
-        gradients = [weights.grad for weights in model.parameters() if weights.grad is not None]
-        share = (self._rows.stop - self._rows.start) / self._config.batch_size
+        gradients = self.model.gradients
+        share = (self._rows.stop - self._rows.start) / self.config.batch_size
         for work in [dist.reduce(values.mul_(share), 0, async_op=True) for values in (loss, *gradients)]:
             work.wait()
         return loss, nn.utils.get_total_norm(gradients)

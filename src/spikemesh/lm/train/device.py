@@ -11,42 +11,29 @@ import gc
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.layers.fused.neurons import MAX_TAPS
-from spikemesh.lm.model import FusedModel, ModelConfig, ModelLayout, SpikingLM, find_fused_problem
-from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
-from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.gpu_advice import explain_plain_step, explain_unused_card
+from spikemesh.lm.family import Family, describe_size
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.gpu_advice import explain_unused_card
 from spikemesh.lm.train.memory import (
     USABLE_FRACTION,
     estimate_device_bytes,
     estimate_moment_bytes,
-    estimate_optimizer_bytes,
+    estimate_screening_bytes,
 )
-from spikemesh.lm.train.optimizer import InnerOptimizer
-from spikemesh.lm.train.param_groups import get_param_group
-from spikemesh.lm.train.step import next_token_loss
+from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.notices import Notice
 from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
-DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
-
 SMALL_MODEL_PARAMETERS = 1 << 21
 """Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
-MIN_FUSED_MICRO_BATCH = 8
-"""The smallest micro-batch at which the fused kernels read memory efficiently.
-
-They store activations as [neurons, tokens, sequences], and read eight tokens of a neuron at once. With 8 sequences of
-16-bit values, that is a cache line of 128 bytes.
-"""
 SHARED_SCREENING_FRACTION = 1 / 3
 """A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""
 CPU_SCREENING_PASS_TOKENS = 1024
@@ -57,98 +44,8 @@ NUM_TIMED_PASSES = 3
 """The work on which "auto" compares an Apple GPU with the CPU. Both take twice as long for twice the length."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class DevicePlan:
-    """Where and how a worker computes its training steps. `plan_training` chooses a plan that fits the machine.
-
-    Attributes:
-        device: "cpu", "cuda" or "mps". Tests and benchmarks also use torch's "meta" device, whose tensors have shapes
-            but no data, to count the memory and operations of a GPU step without a GPU.
-        precision: The number format of matrix products, a key of `DTYPES`. Everything else is always float32.
-        micro_batch: Sequences per forward and backward pass. A larger batch is split, and its gradients are summed.
-        checkpointing: Whether the backward pass recomputes each block's activations to save memory.
-        fused: Whether the model runs as a `FusedModel`, with Triton kernels.
-    """
-
-    device: str = "cpu"
-    precision: str = "fp32"
-    micro_batch: int
-    checkpointing: bool = False
-    fused: bool = False
-
-    def prepare(self, model: SpikingLM) -> SpikingLM | FusedModel:
-        """Set the model's checkpointing, and return the callable for forward passes: `model`, or a `FusedModel` of it.
-
-        A `FusedModel` holds copies of the matrices in the plan's precision, so call this again after each optimizer
-        step. Gradients arrive in the parameters of `model` either way.
-        """
-        model.activation_checkpointing = self.checkpointing
-        return FusedModel(model, DTYPES[self.precision]) if self.fused else model
-
-    def autocast(self) -> AbstractContextManager[object]:
-        """Return a context in which matrix products use the plan's precision."""
-        if self.precision == "fp32":
-            return nullcontext()
-        device = "cpu" if self.device == "meta" else self.device  # "meta" has no autocast. The layers use the CPU's.
-        return torch.autocast(device, DTYPES[self.precision])
-
-    def shrink(self) -> DevicePlan | None:
-        """Return the next plan to try if this one does not fit in memory, or None if this is the smallest.
-
-        Memory can be saved by checkpointing, which makes a step a third slower, or by halving the micro-batch.
-        """
-        if self.device == "cpu":
-            is_halving_cheap = self.micro_batch > 1
-        elif self.fused:  # Halving is cheap until the kernels' memory reads become too small.
-            is_halving_cheap = self.micro_batch > MIN_FUSED_MICRO_BATCH
-        else:  # The plain layers are limited by the number of kernel launches, which halving doubles.
-            is_halving_cheap = False
-        if is_halving_cheap:
-            return replace(self, micro_batch=self.micro_batch // 2)
-        if not self.checkpointing:
-            return replace(self, checkpointing=True)
-        if self.micro_batch > 1:  # Half as many sequences may fit without checkpointing.
-            return replace(self, micro_batch=self.micro_batch // 2, checkpointing=False)
-        return None
-
-    def estimate_bytes(self, config: ModelConfig, train_config: TrainConfig) -> int:
-        """Estimate the peak memory on the device during a step."""
-        return estimate_device_bytes(
-            config,
-            train_config,
-            on_cpu=self.device == "cpu",
-            micro_batch=self.micro_batch,
-            half=self.precision != "fp32",
-            checkpointing=self.checkpointing,
-            fused=self.fused,
-        )
-
-    def estimate_screening_bytes(self, config: ModelConfig, train_config: TrainConfig) -> int:
-        """Estimate the peak memory on the device for one gradient, without an optimizer."""
-        return self.estimate_bytes(config, train_config) - estimate_optimizer_bytes(config, train_config)
-
-    def __str__(self) -> str:
-        parts = [self.device, self.precision, f"micro-batch {self.micro_batch}"]
-        if self.checkpointing:
-            parts.append("activation checkpointing")
-        if self.fused:
-            parts.append("fused kernels")
-        return ", ".join(parts)
-
-
-def make_optimizer(model: SpikingLM, train_config: TrainConfig, plan: DevicePlan | None = None) -> InnerOptimizer:
-    """Return the optimizer of a model that is already on its device.
-
-    Muon computes in float16 if `plan` uses either 16-bit format on CUDA, and otherwise in float32.
-    """
-    parameters = dict(model.named_parameters())
-    groups = {name: get_param_group(name, model.config, train_config) for name in parameters}
-    half = plan is not None and plan.device in ("cuda", "meta") and plan.precision != "fp32"
-    return InnerOptimizer(parameters, groups, train_config, half=half)
-
-
 def plan_training(
-    config: ModelConfig,
+    family: Family,
     train_config: TrainConfig,
     *,
     device: str = "auto",
@@ -161,7 +58,7 @@ def plan_training(
     """Choose the fastest plan that is expected to fit in the memory that is free now.
 
     Args:
-        config: The model's config.
+        family: The model.
         train_config: Gives the batch size, the sequence length and the optimizer.
         device: "cpu", "cuda", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
@@ -174,37 +71,37 @@ def plan_training(
         SpikemeshError: The machine lacks the device, or the device lacks the precision.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
-    layout = config.layout
-    device = select_device(device, config, train_config)
-    precision = select_precision(precision, device, layout)
+    device = select_device(device, family, train_config)
+    precision = select_precision(precision, device, family)
     batch_size = train_config.batch_size
     plan = DevicePlan(
         device=device,
         precision=precision,
         micro_batch=min(micro_batch or batch_size, batch_size),
-        fused=allow_fused and _can_fuse(config, device, precision),
+        fused=allow_fused and family.can_fuse(device, precision),
     )
 
     # There are two demands. The node needs `node_bytes` of main memory for exchanging updates. Training needs
     # `training_bytes` on the device, which is main memory too, except on CUDA.
     node_bytes = 0
     if is_worker:
-        gpu_moment_bytes = estimate_moment_bytes(layout, train_config) if device == "cuda" else None
-        node_bytes += estimate_host_bytes(layout.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
+        gpu_moment_bytes = estimate_moment_bytes(family, train_config) if device == "cuda" else None
+        node_bytes += estimate_host_bytes(family.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
     gpu_screening_bytes = 0
     if screens_guests:
-        screening = plan_screening(config, train_config, device=device, precision=precision, is_training=True)
+        screening = plan_screening(family, train_config, device=device, precision=precision, is_training=True)
         if screening.device == "cuda":
-            gpu_screening_bytes = screening.estimate_screening_bytes(config, train_config)
+            gpu_screening_bytes = estimate_screening_bytes(family, train_config, screening)
         else:
-            node_bytes += screening.estimate_screening_bytes(config, train_config)
+            node_bytes += estimate_screening_bytes(family, train_config, screening)
     free_main_bytes = available_memory_bytes()
     max_training_bytes = _find_max_training_bytes(device, free_main_bytes - node_bytes) - gpu_screening_bytes
 
     if micro_batch:  # The user has chosen the micro-batch, so only checkpointing can still save memory.
-        return replace(plan, checkpointing=plan.estimate_bytes(config, train_config) > max_training_bytes)
-    for candidate in iter_candidates(plan):
-        training_bytes = candidate.estimate_bytes(config, train_config)
+        is_too_large = estimate_device_bytes(family, train_config, plan) > max_training_bytes
+        return replace(plan, checkpointing=is_too_large and family.has_checkpointing)
+    for candidate in iter_candidates(family, plan):
+        training_bytes = estimate_device_bytes(family, train_config, candidate)
         # The estimate may be too low, and a process that exhausts the main memory is killed, so a CPU plan leaves a
         # margin. A micro-batch of 1 goes without, because the alternative is not to train. A GPU's limit includes one.
         margin_bytes = 0.0
@@ -226,14 +123,14 @@ def plan_training(
     if is_worker:
         hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(
-        f"this model has {layout.describe_size()}. Training it on one sequence of {train_config.seq_len} tokens at "
+        f"this model has {describe_size(family)}. Training it on one sequence of {train_config.seq_len} tokens at "
         f"a time needs about {needs}.",
         hint=f"{hint} You can also try anyway (--micro-batch 1).",
     )
 
 
 def plan_screening(
-    config: ModelConfig, train_config: TrainConfig, *, device: str, precision: str, is_training: bool
+    family: Family, train_config: TrainConfig, *, device: str, precision: str, is_training: bool
 ) -> DevicePlan:
     """Choose the fastest plan with which a sealer can compute a gradient on its own copy of the model.
 
@@ -244,16 +141,15 @@ def plan_screening(
         SpikemeshError: The machine lacks the device, or the device lacks the precision.
         InsufficientMemory: Even one sequence at a time does not fit.
     """
-    layout = config.layout
-    device = select_device(device, config, train_config)
+    device = select_device(device, family, train_config)
     if device == "mps" and is_training:  # Two threads cannot use an Apple GPU at the same time.
         device = "cpu"
         precision = "auto"
-    precision = select_precision(precision, device, layout)
+    precision = select_precision(precision, device, family)
     micro_batch = train_config.count_screening_sequences(on_cpu=device == "cpu")
     if device == "cpu":
         micro_batch = min(micro_batch, max(1, CPU_SCREENING_PASS_TOKENS // train_config.seq_len))
-    fused = _can_fuse(config, device, precision)
+    fused = family.can_fuse(device, precision)
     largest = DevicePlan(device=device, precision=precision, micro_batch=micro_batch, fused=fused)
 
     if device == "cuda" and is_training:  # The free memory changes within each of the trainer's steps.
@@ -262,8 +158,8 @@ def plan_screening(
         max_bytes = _find_max_training_bytes(device, int(USABLE_FRACTION * available_memory_bytes()))
     if is_training:
         max_bytes *= SHARED_SCREENING_FRACTION
-    for candidate in iter_candidates(largest):
-        needed_bytes = candidate.estimate_screening_bytes(config, train_config)
+    for candidate in iter_candidates(family, largest):
+        needed_bytes = estimate_screening_bytes(family, train_config, candidate)
         if needed_bytes <= max_bytes:
             return candidate
     hint = "Close other programs, or choose another device (--device)."
@@ -276,23 +172,15 @@ def plan_screening(
     )
 
 
-def _can_fuse(config: ModelConfig, device: str, precision: str) -> bool:
-    try:
-        return find_fused_problem(config, torch.device(device), DTYPES[precision]) is None
-    except torch.OutOfMemoryError as error:
-        hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
-        raise InsufficientMemory("the GPU has no free memory, not even for testing its kernels.", hint=hint) from error
-
-
-def iter_candidates(largest: DevicePlan) -> Iterator[DevicePlan]:
+def iter_candidates(family: Family, largest: DevicePlan) -> Iterator[DevicePlan]:
     """Yield plans from the fastest to the smallest."""
     plan: DevicePlan | None = largest
     while plan is not None:
         yield plan
-        plan = plan.shrink()
+        plan = plan.shrink(has_checkpointing=family.has_checkpointing)
 
 
-def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> str:
+def select_device(name: str, family: Family, train_config: TrainConfig) -> str:
     """Resolve "auto", or check that the machine has the device `name`.
 
     "auto" takes CUDA if it can, and Apple's MPS if that is faster than the CPU. A small model such as `nano` stays on
@@ -304,24 +192,20 @@ def select_device(name: str, config: ModelConfig, train_config: TrainConfig) -> 
     if name != "auto":
         require_device(name)
         return name
-    if config.layout.num_parameters < SMALL_MODEL_PARAMETERS:
+    if family.num_parameters < SMALL_MODEL_PARAMETERS:
         return "cpu"
     if _has_device("cuda"):
         return "cuda"
-    if _has_device("mps") and _is_mps_faster(config, min(train_config.batch_size, MAX_TIMED_SEQUENCES)):
+    if _has_device("mps") and _is_mps_faster(family, min(train_config.batch_size, MAX_TIMED_SEQUENCES)):
         return "mps"
     return "cpu"
 
 
-def find_gpu_problem(config: ModelConfig, precision: str = "auto") -> Notice | None:
+def find_gpu_problem(family: Family, precision: str = "auto") -> Notice | None:
     """Return a warning if this machine has an NVIDIA card, but cannot train a model on it at full speed."""
     if not _has_device("cuda"):
         return explain_unused_card()
-    if config.conv_size > MAX_TAPS:  # No machine can fuse this model.
-        return None
-    dtype = DTYPES[select_precision(precision, "cuda", config.layout)]
-    problem = find_fused_problem(config, torch.device("cuda"), dtype)
-    return None if problem is None else explain_plain_step(problem)
+    return family.find_gpu_problem(select_precision(precision, "cuda", family))
 
 
 def require_device(name: str) -> None:
@@ -335,34 +219,31 @@ def require_device(name: str) -> None:
 
 
 @cache
-def _is_mps_faster(config: ModelConfig, num_sequences: int) -> bool:
-    """Time both devices, once per process. MPS runs the recurrences as torch loops, and the CPU has C++ kernels."""
+def _is_mps_faster(family: Family, num_sequences: int) -> bool:
+    """Time both devices, once per process. A loop over time launches many small kernels, which is slow on MPS."""
     try:
-        return _time_block(config, num_sequences, "mps") < _time_block(config, num_sequences, "cpu")
+        return _time_gradient(family, num_sequences, "mps") < _time_gradient(family, num_sequences, "cpu")
     except RuntimeError as error:  # MPS lacks some operations, depending on the versions of torch and macOS.
         _warn_unusable("mps", error)
         return False
 
 
-def _time_block(config: ModelConfig, num_sequences: int, device: str) -> float:
-    """Return the seconds for the gradient of a model with one block of `config`, on short sequences of bytes."""
-    plan = DevicePlan(
-        device=device, precision=select_precision("auto", device, config.layout), micro_batch=num_sequences
-    )
-    model = SpikingLM(config.replace(num_layers=1, vocab_size=BYTE_VOCAB_SIZE, merges="")).to(device)
-    sequences = torch.zeros(num_sequences, TIMED_SEQ_LEN + 1, dtype=torch.int64, device="cpu")
+def _time_gradient(family: Family, num_sequences: int, device: str) -> float:
+    """Return the seconds for the gradient of `family.make_speed_test()` on short sequences."""
+    plan = DevicePlan(device=device, precision=select_precision("auto", device, family), micro_batch=num_sequences)
+    timed = family.make_speed_test()
+    model = DeviceModel(timed, timed.build(), plan)
+    batch = Batch(torch.zeros(num_sequences, TIMED_SEQ_LEN + 1, dtype=torch.int64, device="cpu"))
     times_s = []
     for _ in range(NUM_TIMED_PASSES):
         start_s = time.perf_counter()
-        with plan.autocast():
-            loss, _ = next_token_loss(model, sequences)
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss, _ = model.accumulate_gradients(batch)
         loss.item()  # This waits for the work that is queued on the device.
         times_s.append(time.perf_counter() - start_s)
     return min(times_s)  # The first pass also compiles the device's kernels.
 
 
-def select_precision(name: str, device: str, layout: ModelLayout) -> str:
+def select_precision(name: str, device: str, family: Family) -> str:
     """Resolve "auto", or check that `device` supports the precision `name`.
 
     "auto" is bf16 where the hardware has it natively, fp16 on other GPUs such as the T4, and fp32 on other CPUs. On a
@@ -372,7 +253,7 @@ def select_precision(name: str, device: str, layout: ModelLayout) -> str:
         SpikemeshError: The precision is not supported.
     """
     if name == "auto" and device == "cpu":
-        is_large = layout.num_parameters >= SMALL_MODEL_PARAMETERS
+        is_large = family.num_parameters >= SMALL_MODEL_PARAMETERS
         return "bf16" if is_large and _has_native_bf16(device) else "fp32"
     if name == "auto":
         return "bf16" if _has_native_bf16(device) else "fp16"

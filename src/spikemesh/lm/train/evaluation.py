@@ -1,63 +1,103 @@
-"""Measure a torch model's loss on held-out text, in nats per byte, for the trainer and the demo.
-
-Each sequence starts from the initial neuron state. `spikemesh.lm.inference.score_documents` instead carries the state
-through whole documents.
+"""Measure a torch model's loss on held-out text, in nats per byte.
 
 Shape letters: B is the number of sequences and L is the sequence length.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 import numpy as np
-import numpy.typing as npt
 import torch
-import torch.nn.functional as F
-from torch.nn.utils.rnn import pad_sequence
 
 from spikemesh.lm.data import Text, TokenizedText
-from spikemesh.lm.model import FusedModel, SpikingLM
-from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train.step import next_token_loss
+from spikemesh.lm.family import Family, load_module
+from spikemesh.lm.scoring import Score, add_up_losses
+from spikemesh.lm.tokenizer.protocol import LazyBytes, Tokens
+from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.failures import explain_out_of_memory
+from spikemesh.lm.train.step import DeviceModel, next_token_nats
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import SILENT, Progress
 
 EVAL_BYTES = 200_000
 EVAL_SEQUENCE_BYTES = 1024
 EVAL_BATCH_SIZE = 16
-PADDING = -1
+
+MIN_PART_TOKENS = 16
+MAX_PART_TOKENS = 512
+MAX_PART_COST = 1 << 35
+"""A recurrent model scores a text in parts, between which it can be stopped. This limits tokens times parameters."""
 
 
-def held_out_loss(model: SpikingLM, held_out: Text, progress: Progress = SILENT) -> float:
+def load_on_cpu(family: Family, theta: Vector) -> DeviceModel:
+    """Return a model in float32 on the CPU, whose losses every machine can reproduce."""
+    require_memory(4 * family.num_parameters, "this model")
+    with explain_out_of_memory():
+        return DeviceModel(family, load_module(family, theta), DevicePlan(micro_batch=EVAL_BATCH_SIZE))
+
+
+def score_documents(
+    model: DeviceModel, documents: Iterable[LazyBytes], *, seq_len: int, progress: Progress = SILENT
+) -> Score:
+    """Sum the loss over every byte of the `documents`. The validation curve and `spikemesh eval` use this.
+
+    A recurrent model carries its state through each document. Any other model predicts `seq_len` tokens at a time, and
+    sees only one token of the text before those.
+    """
+    family = model.family
+    if family.is_recurrent:
+        seq_len = max(MIN_PART_TOKENS, min(MAX_PART_TOKENS, MAX_PART_COST // family.num_parameters))
+
+    def score_text(blocks: Iterator[Tokens]) -> float:
+        total_nats = 0.0
+        state = None
+        for sequence in _iter_sequences(blocks, family.tokenizer.end_of_text, seq_len):
+            nats, state = next_token_nats(forward, model.upload(torch.from_numpy(sequence)[None]), state)
+            total_nats += nats.sum().item()
+            progress.advance(0)
+        return total_nats
+
+    with model.evaluating() as forward:
+        return add_up_losses(score_text, family.tokenizer, documents, block_bytes=4096, progress=progress)
+
+
+def _iter_sequences(blocks: Iterator[Tokens], first_token: int, seq_len: int) -> Iterator[Tokens]:
+    """Yield sequences [L + 1], each of which starts with the last token of the one before. The last may be shorter."""
+    tokens = np.array([first_token], np.int64)
+    for block in blocks:
+        tokens = np.concatenate([tokens, block])
+        while len(tokens) > seq_len:
+            yield tokens[: seq_len + 1]
+            tokens = tokens[seq_len:]
+    if len(tokens) > 1:
+        yield tokens
+
+
+def held_out_loss(model: DeviceModel, held_out: Text, progress: Progress = SILENT) -> float:
     """Return the loss on a fixed sample of about `EVAL_BYTES` bytes of the held-out text, in nats per byte.
 
     The sample's pieces have equal sizes in bytes, so models with any tokenizer are scored on the same text. Pieces with
     equal numbers of tokens would hold more of the easy text, whose tokens are long, and would understate the loss.
     """
-    tokenizer = model.config.tokenizer
+    tokenizer = model.family.tokenizer
     text = TokenizedText(held_out, tokenizer)
     pieces = text.encode_spaced_pieces(num_pieces=EVAL_BYTES // EVAL_SEQUENCE_BYTES, piece_bytes=EVAL_SEQUENCE_BYTES)
-    pieces[0] = np.append(END_OF_TEXT, pieces[0])  # It starts a document, and may have only one token.
+    pieces[0] = np.append(tokenizer.end_of_text, pieces[0])  # It starts a document, and may have only one token.
     pieces.sort(key=len)  # Batches of similar lengths need little padding.
     total_nats = 0.0
     progress.begin("measuring the held-out loss", len(pieces), "sequences")
-    with torch.no_grad():
-        for start in range(0, len(pieces), EVAL_BATCH_SIZE):
-            batch = [torch.from_numpy(piece) for piece in pieces[start : start + EVAL_BATCH_SIZE]]
-            tokens = pad_sequence(batch, batch_first=True, padding_value=PADDING).to(model.device)
-            logits, _ = model(tokens[:, :-1].clamp_min(0))
-            targets = tokens[:, 1:].flatten()
-            total_nats += F.cross_entropy(logits.flatten(0, 1), targets, ignore_index=PADDING, reduction="sum").item()
-            progress.advance(len(batch))
+    for start in range(0, len(pieces), EVAL_BATCH_SIZE):
+        batch = pieces[start : start + EVAL_BATCH_SIZE]
+        padded = np.stack([np.pad(piece, (0, max(2, len(batch[-1])) - len(piece))) for piece in batch])
+        for piece, nats in zip(batch, model.compute_nats(padded), strict=True):
+            total_nats += float(nats[: len(piece) - 1].sum())
+        progress.advance(len(batch))
     return total_nats / sum(tokenizer.count_bytes(piece[1:]) for piece in pieces)
 
 
-def evaluate_loss(
-    model: SpikingLM | FusedModel, sequences: npt.NDArray[np.int64], *, batch_size: int = EVAL_BATCH_SIZE
-) -> float:
-    """Return the loss on `sequences` [B, L + 1] in nats per byte, starting each from the initial neuron state."""
-    total_nats = 0.0
-    with torch.no_grad():
-        for start in range(0, len(sequences), batch_size):
-            batch = sequences[start : start + batch_size]
-            loss, _ = next_token_loss(model, torch.from_numpy(batch))
-            total_nats += loss.item() * batch[:, 1:].size
-    return total_nats / model.config.tokenizer.count_bytes(sequences[:, 1:])
+def evaluate_loss(model: DeviceModel, sequences: Tokens) -> float:
+    """Return the loss on `sequences` [B, L + 1] in nats per byte. Each of them starts a new text."""
+    total_nats = float(model.compute_nats(sequences).sum(dtype=np.float64))
+    return total_nats / model.family.tokenizer.count_bytes(sequences[:, 1:])

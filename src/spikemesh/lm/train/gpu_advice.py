@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from spikemesh.errors import advise_extras, read_install_command
-from spikemesh.lm.layers.fused.check import TRITON_VARIABLE
+from spikemesh.models.spiking.layers.fused.check import TRITON_VARIABLE
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.system.install import choose_cuda_build, find_card, format_torch_arguments, is_card_too_old
 

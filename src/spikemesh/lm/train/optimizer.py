@@ -1,110 +1,120 @@
-"""The inner optimizer: Muon for the matrices and AdamW for the other parameters, or AdamW for all of them."""
+"""Schedule, save and restore any `torch.optim` optimizers. Together, they are a worker's *inner optimizer*."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
-from torch.optim.adamw import adamw
+from torch import Tensor, nn
+from torch.optim import AdamW, Optimizer
 
 from spikemesh.diloco.outer.optimizer import State, check_state
 from spikemesh.diloco.staging import download
-from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.newton_schulz import normalize_, orthogonalize
-from spikemesh.lm.train.param_groups import ParamGroup
+from spikemesh.errors import InvalidData, ModelMismatch
+from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
+from spikemesh.lm.train.muon import Muon
 from spikemesh.swarm.codec import LazyTensor, Tensors
 
-EPSILON = 1e-8
-DTYPES: dict[torch.dtype, np.dtype[Any]] = {torch.float32: np.dtype(np.float32), torch.float16: np.dtype(np.float16)}
+INDEX_KEY = "inner.index"
+DTYPES = {getattr(torch, name): name for name in ("float16", "float32", "float64", "uint8", "int8", "int32", "int64")}
+
+Scalar = bool | int | float | None
 
 
-class HalfMomentum:
-    """Muon's momentum of one parameter, in two bytes per weight. In float32, `10b` would not fit its memory.
+def group_parameters(module: nn.Module, options: Mapping[str, ParamGroup], train: TrainConfig) -> list[dict[str, Any]]:
+    """Return the parameter groups for `torch.optim`, given the options of each parameter by its name."""
+    groups: dict[ParamGroup, list[Tensor]] = {}
+    for name, values in sorted(module.named_parameters()):
+        groups.setdefault(options[name], []).append(values)
+    return [
+        {"params": parameters, "lr": train.learning_rate * group.lr_multiplier, **group._asdict()}
+        for group, parameters in groups.items()
+    ]
 
-    Gradients are often too small for float16, so each matrix is stored divided by its Frobenius norm.
-    """
 
-    def __init__(self, parameter: Tensor) -> None:
-        self.directions = torch.zeros_like(parameter, dtype=torch.float16)
-        self.norms = parameter.new_zeros((*parameter.shape[:-2], 1, 1))
+def make_default_optimizers(groups: list[dict[str, Any]], train: TrainConfig, plan: DevicePlan) -> list[Optimizer]:
+    """Return AdamW (Loshchilov and Hutter 2019), and Muon for the groups that allow it if `train` chooses that."""
+    optimizers: list[Optimizer] = []
+    if train.optimizer == "muon" and (matrices := [group for group in groups if group["allows_muon"]]):
+        half = plan.device in ("cuda", "meta") and plan.precision != "fp32"
+        optimizers.append(Muon(matrices, momentum=train.beta1, step_rms=train.muon_step_rms, half=half))
+        groups = [group for group in groups if not group["allows_muon"]]
+    if groups:
+        optimizers.append(AdamW(groups, betas=(train.beta1, train.beta2), fused=plan.device != "meta"))
+    return optimizers
 
-    def advance(self, gradient: Tensor, beta: float) -> Tensor:
-        """Average `gradient` into the momentum. Return the Nesterov momentum, which overwrites `gradient`."""
-        momentum = self.directions * self.norms  # in float32
-        momentum.lerp_(gradient, 1 - beta)
-        gradient.lerp_(momentum, beta)
-        self.norms.copy_(normalize_(momentum))
-        self.directions.copy_(momentum)
-        return gradient
+
+class _SavedTensor(msgspec.Struct, frozen=True, array_like=True):
+    """A tensor of an optimizer's state. All those with the same `vector` are saved as one array."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    is_on_device: bool
+    """Whether it belongs beside its parameter. Some optimizers keep their step counts on the CPU."""
+
+    @property
+    def vector(self) -> str:
+        return f"inner.{'device' if self.is_on_device else 'host'}.{self.dtype}"
+
+
+class _Index(msgspec.Struct, frozen=True):
+    """Describes a saved state. `torch.save` is not used, because it writes pickle and needs everything in memory."""
+
+    owners: list[str]
+    states: list[dict[str, _SavedTensor | Scalar]]
+    groups: list[dict[str, Scalar]]
+    in_swarm: bool
+
+
+class _Slot(NamedTuple):
+    optimizer: Optimizer
+    parameter: Tensor
+
+    def describe(self) -> str:
+        return f"{type(self.optimizer).__name__}{list(self.parameter.shape)}"
 
 
 class InnerOptimizer:
-    """Muon (Jordan et al. 2024) and AdamW (Loshchilov and Hutter 2019) with per-tensor learning rates, for any model.
-
-    Muon orthogonalizes the Nesterov momentum of each matrix in the last two axes of a parameter, so it treats a
-    block-sparse matrix block by block. AdamW uses PyTorch's fused kernel. This class replaces those of `torch.optim`,
-    whose constructors import PyTorch's compiler (140 MB and one second). Decision 078 has the other reasons.
+    """Steps several optimizers as one.
 
     Args:
-        parameters: The float32 parameters by name, all on one device.
-        groups: The options of each parameter, by its name.
-        train_config: Chooses the optimizer, and gives the options that all parameters share.
-        half: Whether Muon's matrix products use float16.
+        optimizers: New optimizers, whose groups have their peak learning rates.
+
+    Attributes:
+        in_swarm: Whether other workers train too. While True, a nonzero `train.swarm_beta1` replaces `train.beta1`.
     """
 
-    def __init__(
-        self,
-        parameters: Mapping[str, Tensor],
-        groups: Mapping[str, ParamGroup],
-        train_config: TrainConfig,
-        *,
-        half: bool = False,
-    ) -> None:
-        self._train_config = train_config
-        self._half = half
-        self._parameters = dict(sorted(parameters.items()))
-        self._groups: dict[ParamGroup, list[str]] = {}
-        self.exp_avg: dict[str, Tensor] = {}
-        self.exp_avg_sq: dict[str, Tensor] = {}
-        """AdamW's first and second moments of the gradient, by parameter name."""
-        self._momenta: dict[str, HalfMomentum] = {}
-        self._vectors: dict[str, list[Tensor]] = {}
-        """For each key of `state()`, such as `adam.exp_avg`, the tensors that are concatenated under it."""
-        self._copies: dict[str, npt.NDArray[Any]] = {}
-        for name, values in self._parameters.items():
-            self._groups.setdefault(groups[name], []).append(name)
-            if self._uses_muon(groups[name]):
-                momentum = HalfMomentum(values)
-                self._momenta[name] = momentum
-                buffers = {"muon.directions": momentum.directions, "muon.norms": momentum.norms}
-            else:
-                self.exp_avg[name] = torch.zeros_like(values)
-                self.exp_avg_sq[name] = torch.zeros_like(values)
-                buffers = {"adam.exp_avg": self.exp_avg[name], "adam.exp_avg_sq": self.exp_avg_sq[name]}
-            for key, buffer in buffers.items():
-                self._vectors.setdefault(key, []).append(buffer)
-        self.num_steps = 0
+    def __init__(self, optimizers: Sequence[Optimizer], train: TrainConfig) -> None:
+        self.optimizers = optimizers
         self.in_swarm = False
-        """Whether other workers train too. While True, a nonzero `swarm_beta1` in the config replaces `beta1`."""
+        self._train = train
+        self._groups: list[dict[str, Any]] = []
+        self._slots: list[_Slot] = []
+        for optimizer in optimizers:
+            for group in optimizer.param_groups:
+                group.setdefault("lr_multiplier", group["lr"] / (train.learning_rate or 1))
+                self._groups.append(group)
+                self._slots += [_Slot(optimizer, parameter) for parameter in group["params"]]
+        self._copies: dict[str, npt.NDArray[Any]] = {}
 
-    def _uses_muon(self, group: ParamGroup) -> bool:
-        return group.allows_muon and self._train_config.optimizer == "muon"
+    def step(self, lr: float) -> None:
+        """Update the parameters that have gradients, which may be overwritten."""
+        for group in self._groups:
+            group["lr"] = lr * group["lr_multiplier"]
+            if self._train.swarm_beta1:  # In a swarm, the outer optimizer adds momentum too.
+                _set_momentum(group, self._train.swarm_beta1 if self.in_swarm else self._train.beta1)
+        for optimizer in self.optimizers:
+            optimizer.step()
 
-    def reset(self) -> None:
-        """Clear the moments and the step count."""
-        for buffers in self._vectors.values():
-            for buffer in buffers:
-                buffer.zero_()
-        self.num_steps = 0
-
-    def floor_second_moments(self, name: str) -> None:
-        """Raise each second moment of the output head `name` to at least the mean of all of them, if it has any.
+    def floor_second_moments(self) -> None:
+        """Raise each of Adam's second moments in the output head to at least the mean of all of them.
 
         Adam takes full-size steps even against a token that this worker's text lacks, although that gradient is tiny.
         When updates are merged, workers without a token would thus outvote the one that needs it. A larger second
@@ -112,92 +122,99 @@ class InnerOptimizer:
 
         Muon needs no floor. It multiplies the gradients of all tokens by the same matrix, so a tiny one stays small.
         """
-        if name in self.exp_avg_sq:
-            moments = self.exp_avg_sq[name]
-            moments.clamp_(min=moments.mean())
-
-    @torch.no_grad()
-    def step(self, lr: float) -> None:
-        """Update the parameters that have gradients. The gradients may be overwritten, and are then cleared."""
-        beta1 = self._train_config.beta1
-        if self.in_swarm and self._train_config.swarm_beta1:  # The outer optimizer adds momentum too.
-            beta1 = self._train_config.swarm_beta1
-        for group, names in self._groups.items():
-            gradients = {name: grad for name in names if (grad := self._parameters[name].grad) is not None}
-            if gradients:
-                take_step = self._step_muon if self._uses_muon(group) else self._step_adamw
-                take_step(gradients, lr * group.lr_multiplier, beta1, group.weight_decay)
-        self.num_steps += 1
-        for values in self._parameters.values():
-            values.grad = None
-
-    def _step_muon(self, gradients: Mapping[str, Tensor], lr: float, beta1: float, weight_decay: float) -> None:
-        for name, gradient in gradients.items():  # One tensor at a time, which bounds the temporary memory.
-            values = self._parameters[name]
-            nesterov_momentum = self._momenta[name].advance(gradient, beta1)
-            if weight_decay:
-                values.mul_(1 - lr * weight_decay)
-            # The entries of an orthogonal matrix have a root mean square of 1 / sqrt(its longer side).
-            step_size = lr * self._train_config.muon_step_rms * math.sqrt(max(values.shape[-2:]))
-            values.sub_(orthogonalize(nesterov_momentum, half=self._half), alpha=step_size)
-
-    def _step_adamw(self, gradients: Mapping[str, Tensor], lr: float, beta1: float, weight_decay: float) -> None:
-        parameters = [self._parameters[name] for name in gradients]
-        # The kernel wants one step count per tensor on the device. Copying each of them there would wait for it.
-        step_counts = torch.full((len(gradients),), self.num_steps, dtype=torch.float32, device=parameters[0].device)
-        adamw(
-            parameters,
-            [*gradients.values()],
-            [self.exp_avg[name] for name in gradients],
-            [self.exp_avg_sq[name] for name in gradients],
-            [],
-            [*step_counts.unbind()],
-            fused=True,
-            amsgrad=False,
-            maximize=False,
-            lr=lr,
-            beta1=beta1,
-            beta2=self._train_config.beta2,
-            eps=EPSILON,
-            weight_decay=weight_decay,
-        )
+        heads = {parameter for group in self._groups if group.get("is_head") for parameter in group["params"]}
+        for optimizer, parameter in self._slots:
+            moments = optimizer.state[parameter].get("exp_avg_sq")
+            if parameter in heads and moments is not None:
+                moments.clamp_(min=moments.mean())
 
     def state(self, *, copy: bool = False) -> Tensors:
         """Return the vectors that `load_state` needs to resume bit for bit.
 
         The moments are read one tensor at a time while they are written, so save them before the next step. With
         `copy`, they are copied to main memory now, and any thread may save them until the next such call.
+
+        Raises:
+            ModelMismatch: If an optimizer keeps something else than tensors and numbers.
         """
-        counters = np.array([self.num_steps, self.in_swarm], np.int64)
-        state: dict[str, npt.NDArray[Any] | LazyTensor] = {"inner.counters": counters}
-        for key, buffers in self._vectors.items():
-            dtype = DTYPES[buffers[0].dtype]
-            size = sum(buffer.numel() for buffer in buffers)
-            if copy:
-                if key not in self._copies:  # Writing to new memory takes several times as long, so it is reused.
-                    self._copies[key] = np.empty(size, dtype)
-                download(buffers, self._copies[key])
-                state[key] = self._copies[key]
-            else:
-                state[key] = LazyTensor(dtype, (size,), partial(map, _read_buffer, buffers))
-        return state
+        states = []
+        vectors: dict[str, list[Tensor]] = {}
+        for optimizer, parameter in self._slots:
+            entries = dict(optimizer.state[parameter])
+            for key, value in entries.items():
+                if isinstance(value, Tensor) and value.dtype in DTYPES:
+                    saved = _SavedTensor(tuple(value.shape), DTYPES[value.dtype], value.device == parameter.device)
+                    vectors.setdefault(saved.vector, []).append(value.detach().contiguous())
+                    entries[key] = saved
+                elif not isinstance(value, Scalar):
+                    raise ModelMismatch(
+                        f"the state {key!r} of {type(optimizer).__name__} cannot be saved, because it is neither a "
+                        f"number nor a tensor of {', '.join(DTYPES.values())}."
+                    )
+            states.append(entries)
+
+        # Some optimizers keep a step count or an adapted learning rate in their groups.
+        groups = [{key: value for key, value in group.items() if type(value) in (int, float)} for group in self._groups]
+        index = _Index([slot.describe() for slot in self._slots], states, groups, self.in_swarm)
+        arrays = {key: self._concatenate(key, tensors, copy=copy) for key, tensors in vectors.items()}
+        return {INDEX_KEY: np.frombuffer(msgspec.msgpack.encode(index), np.uint8), **arrays}
+
+    def _concatenate(self, key: str, tensors: list[Tensor], *, copy: bool) -> npt.NDArray[Any] | LazyTensor:
+        dtype = np.dtype(DTYPES[tensors[0].dtype])
+        size = sum(tensor.numel() for tensor in tensors)
+        if not copy:
+            return LazyTensor(dtype, (size,), partial(map, _read_tensor, tensors))
+        # Writing to new memory takes several times as long, so it is reused.
+        if key not in self._copies or len(self._copies[key]) != size:
+            self._copies[key] = np.empty(size, dtype)
+        download(tensors, self._copies[key])
+        return self._copies[key]
 
     def load_state(self, state: State) -> None:
         """Resume from `state()`, ignoring unknown keys. The vectors are read in slices, so they may be on disk.
 
+        `Optimizer.load_state_dict` would convert all moments to float32.
+
         Raises:
             InvalidData: If the state is damaged or belongs to a different model.
         """
-        check_state(state, {key: (vector.shape, vector.dtype.type) for key, vector in self.state().items()})
-        self.num_steps, in_swarm = state["inner.counters"][0:2].tolist()
-        self.in_swarm = bool(in_swarm)
-        for key, buffers in self._vectors.items():
-            start = 0
-            for buffer in buffers:
-                stop = start + buffer.numel()
-                buffer.copy_(torch.tensor(state[key][start:stop]).view_as(buffer))
-                start = stop
+        index = self._read_index(state)
+        starts = Counter[str]()
+        for (optimizer, parameter), entries in zip(self._slots, index.states, strict=True):
+            optimizer.state[parameter] = dict(entries)
+            for key, saved in entries.items():
+                if isinstance(saved, _SavedTensor):
+                    start = starts[saved.vector]
+                    stop = start + math.prod(saved.shape)
+                    device = parameter.device if saved.is_on_device else "cpu"
+                    values = torch.tensor(state[saved.vector][start:stop], device=device)
+                    optimizer.state[parameter][key] = values.view(saved.shape)
+                    starts[saved.vector] = stop
+        for group, numbers in zip(self._groups, index.groups, strict=True):
+            group.update(numbers)
+        self.in_swarm = index.in_swarm
+
+    def _read_index(self, state: State) -> _Index:
+        try:
+            index = msgspec.msgpack.decode(state[INDEX_KEY][:].tobytes(), type=_Index)
+        except (KeyError, msgspec.MsgspecError, ValueError) as error:
+            raise InvalidData(f"the saved training state is damaged: it has no valid index ({error})") from error
+        if index.owners != [slot.describe() for slot in self._slots] or len(index.groups) != len(self._groups):
+            raise InvalidData("the saved training state may be from another run: it has other parameters or optimizers")
+        tensors = [saved for entries in index.states for saved in entries.values() if isinstance(saved, _SavedTensor)]
+        sizes = Counter[str]()
+        for saved in tensors:
+            sizes[saved.vector] += math.prod(saved.shape)
+        check_state(state, {saved.vector: ((sizes[saved.vector],), np.dtype(saved.dtype).type) for saved in tensors})
+        return index
 
 
-def _read_buffer(buffer: Tensor) -> npt.NDArray[Any]:
-    return buffer.flatten().cpu().numpy()
+def _set_momentum(group: dict[str, Any], momentum: float) -> None:
+    if "betas" in group:
+        group["betas"] = (momentum, *group["betas"][1:])
+    elif group.get("momentum"):
+        group["momentum"] = momentum
+
+
+def _read_tensor(tensor: Tensor) -> npt.NDArray[Any]:
+    return tensor.flatten().cpu().numpy()

@@ -1,60 +1,273 @@
-"""The parts of a training step: the next-token loss, gradient clipping and the optimizer's step.
+"""The training step of any model. `TrainingStep.run` computes the gradient, clips it and steps the optimizers.
 
-The caller passes in the learning rate. The schedule follows the progress of the whole distributed run instead of this
-process's step count, so a worker that joins late uses the same learning rate as the others.
+A `DeviceModel` computes that gradient in micro-batches. Running out of memory and overflowing fp16 have the same
+remedy: discard the gradient, adjust one setting, and compute the same batch again. Weights, optimizer moments and
+carried states do not change until a gradient is complete, so no work is lost.
 
 Shape letters: B is the batch size and L is the sequence length.
 """
 
 from __future__ import annotations
 
+import gc
 import math
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import NamedTuple, TypeVar
 
+import numpy as np
+import numpy.typing as npt
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
-from spikemesh.lm.model import FusedModel, ModelState, SpikingLM
-from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.diloco.outer.result import StepReport
+from spikemesh.errors import InsufficientMemory
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream
+from spikemesh.lm.family import Family
+from spikemesh.lm.tokenizer import Tokens
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.failures import MEMORY_HINT, LossScale, explain_out_of_memory, is_out_of_memory
+from spikemesh.lm.train.modules import Forward, RecurrentState
+from spikemesh.lm.train.optimizer import InnerOptimizer, group_parameters
 
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
-def clip_and_step(
-    model: SpikingLM, optimizer: InnerOptimizer, grad_norm: Tensor, lr: float, train_config: TrainConfig
-) -> None:
-    """Clip the gradients, whose norm is `grad_norm`, and step the optimizer. Discard gradients that are not finite."""
-    if not math.isfinite(grad_norm):
-        model.zero_grad()
-        return
-    # `clip_grads_with_norm_` would copy this factor to the device, and multiply by it even if it is 1.
-    factor = float(train_config.grad_clip / (grad_norm + 1e-6))
-    if factor < 1:
-        torch._foreach_mul_([values.grad for values in model.parameters() if values.grad is not None], factor)
-    optimizer.step(lr)
+T = TypeVar("T")
 
 
-def next_token_loss(
-    model: SpikingLM | FusedModel, sequences: Tensor, state: ModelState | None = None
-) -> tuple[Tensor, ModelState]:
-    """Compute the cross-entropy of predicting each token of `sequences` [B, L + 1] from those before it.
+class Batch(NamedTuple):
+    """The input of one training step.
+
+    Attributes:
+        tokens: The sequences [B, L + 1].
+        resets: The rows [B] that start a new text, or None if no state is carried between steps.
+        state: The state to continue from, or None for the initial state.
+    """
+
+    tokens: Tensor
+    resets: Tensor | None = None
+    state: RecurrentState | None = None
+
+    def select_rows(self, rows: slice) -> Batch:
+        resets = None if self.resets is None else self.resets[rows]
+        return Batch(self.tokens[rows], resets, None if self.state is None else self.state.select_rows(rows))
+
+
+class TrainingStep:
+    """Trains a model on one batch after another.
+
+    If `config.tbptt_sequences` exceeds 1, the state after a sequence is carried to the one that follows it in the text,
+    `INTERLEAVE_STEPS` steps later. Gradients stop at that boundary (truncated backpropagation through time; Williams
+    and Peng 1990). These states are not saved, so a restarted worker begins from the initial one.
+    """
+
+    def __init__(self, model: DeviceModel, config: TrainConfig) -> None:
+        self.model = model
+        self.config = config
+        self.optimizer = self._make_optimizer()
+        self._states = deque[RecurrentState | None]([None] * INTERLEAVE_STEPS, maxlen=INTERLEAVE_STEPS)
+
+    def run(self, batch: Batch, lr: float) -> StepReport:
+        """Take one step. The reported loss is in nats per byte.
+
+        Args:
+            lr: The learning rate. It follows the progress of the whole run, and not this worker's number of steps.
+        """
+        family = self.model.family
+        module = self.model.module
+        with family.measure(module) as metrics:
+            loss, norm = self.backward(batch)
+            if math.isfinite(norm):
+                # `clip_grads_with_norm_` would copy this factor to the device, and multiply by it even if it is 1.
+                factor = float(self.config.grad_clip / (norm + 1e-6))
+                if factor < 1:
+                    torch._foreach_mul_(self.model.gradients, factor)
+                with explain_out_of_memory():  # The first step allocates the moments.
+                    self.optimizer.step(lr)
+            module.zero_grad()
+
+        targets = batch.tokens[:, 1:].numpy()
+        num_bytes = family.tokenizer.count_bytes(targets)
+        loss_per_byte = loss.item() * targets.size / max(1, num_bytes)
+        return StepReport(loss=loss_per_byte, num_tokens=targets.size, num_bytes=num_bytes, metrics=metrics)
+
+    def run_next(self, batches: BatchStream, lr: float) -> StepReport:
+        """Take one step on the next of the `batches`."""
+        tokens, resets = batches.read_batch()
+        carries_state = self.config.tbptt_sequences > 1
+        return self.run(Batch(torch.from_numpy(tokens), torch.from_numpy(resets) if carries_state else None), lr)
+
+    def backward(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Store the gradient of the next batch in the module. Return the loss per token, and the gradient's norm."""
+        loss, norm, state = self.model.backward(batch._replace(state=self._states[0]))
+        self._states.append(state)
+        return loss, norm
+
+    def reset(self) -> None:
+        """Forget the optimizers' moments and the carried states."""
+        in_swarm = self.optimizer.in_swarm
+        self.optimizer = self._make_optimizer()
+        self.optimizer.in_swarm = in_swarm
+        self._states.extend([None] * INTERLEAVE_STEPS)
+
+    def _make_optimizer(self) -> InnerOptimizer:
+        family = self.model.family
+        options = {tensor.name: family.get_param_group(tensor, self.config) for tensor in family.tensors}
+        groups = group_parameters(self.model.module, options, self.config)
+        return InnerOptimizer(family.make_optimizers(groups, self.config, self.model.plan), self.config)
+
+
+class DeviceModel:
+    """A family's module on a device, which computes gradients and losses. Only one thread may use it at a time.
 
     Args:
-        model: The model to run.
-        sequences: The tokens, on any device.
-        state: The state after the preceding sequences, or None for the initial state.
+        module: A result of `family.build`. It is moved to the plan's device.
+        plan: The plan to start with. The attribute `plan` is the current one.
+        on_shrink: Called with the new plan after the device ran out of memory.
 
-    Returns:
-        The mean loss in nats per token, and the final state, detached from the autograd graph.
+    Raises:
+        InsufficientMemory: The module does not fit on the device. The methods raise this if no micro-batch does.
     """
-    sequences = upload(sequences, model.device)
-    logits, state = model(sequences[:, :-1], state)
-    # In memory, time is the outer axis of the logits. Flattening them in that order needs no copy.
-    loss = F.cross_entropy(logits.transpose(0, 1).flatten(0, 1), sequences[:, 1:].T.flatten())
-    return loss, state.detach()
+
+    def __init__(
+        self, family: Family, module: nn.Module, plan: DevicePlan, on_shrink: Callable[[DevicePlan], None] | None = None
+    ) -> None:
+        self.family = family
+        with explain_out_of_memory():
+            self.module = module.to(plan.device).train()
+        self.plan = plan
+        self.loss_scale = LossScale(plan.precision)
+        self._on_shrink = on_shrink
+
+    @property
+    def gradients(self) -> list[Tensor]:
+        return [values.grad for values in self.module.parameters() if values.grad is not None]
+
+    def backward(self, batch: Batch) -> tuple[Tensor, Tensor, RecurrentState | None]:
+        """Store the gradient of the batch's mean loss in the `grad` of each parameter.
+
+        Returns:
+            The loss in nats per token and the norm of the gradient, both on the CPU, and the state to carry. If the
+            norm is not finite, no loss scale helped. The caller must then skip this step, and there is no state.
+
+        Raises:
+            SpikemeshError: The gradient was not finite for many batches in a row.
+        """
+        scale = self.loss_scale.value
+        while True:
+            loss, state = self.run_within_memory(partial(self.accumulate_gradients, batch, scale))
+            gradients = self.gradients
+            if scale != 1:
+                torch._foreach_div_(gradients, scale)
+            # Only here does the host wait for the device, when the whole gradient has been launched.
+            loss, norm = _wait_for(torch.stack([loss, nn.utils.get_total_norm(gradients)]))
+            if math.isfinite(norm):
+                self.loss_scale.record_success(scale)
+                return loss, norm, state
+            if scale == 1 or not math.isfinite(loss):
+                self.loss_scale.record_failure()
+                return loss, norm, None
+            scale /= 2
+
+    def accumulate_gradients(self, batch: Batch, scale: float = 1.0) -> tuple[Tensor, RecurrentState | None]:
+        """Add `scale` times the gradient of each micro-batch. Return the unscaled loss, and the state to carry."""
+        forward = self.family.prepare(self.module, self.plan)
+        losses = []
+        states = []
+        for start in range(0, len(batch.tokens), self.plan.micro_batch):
+            tokens, resets, state = batch.select_rows(slice(start, start + self.plan.micro_batch))
+            if state is not None and resets is not None:
+                state = state.reset_rows(self.upload(resets))
+            with self.autocast():
+                nats, state = next_token_nats(forward, self.upload(tokens), state)
+            loss = nats.mean() * (len(tokens) / len(batch.tokens))
+            (loss * scale).backward()  # type: ignore[no-untyped-call]
+            losses.append(loss.detach())
+            if state is not None and resets is not None:
+                states.append(state)
+        return torch.stack(losses).sum(), states[0].concat(states) if states else None
+
+    def compute_nats(self, sequences: Tokens) -> npt.NDArray[np.float32]:
+        """Return the loss [B, L] of each token of `sequences` [B, L + 1], each of which starts a new text."""
+
+        def compute() -> Tensor:
+            parts = []
+            with self.evaluating() as forward:
+                for tokens in torch.split(torch.from_numpy(sequences), self.plan.micro_batch):
+                    nats, _ = next_token_nats(forward, self.upload(tokens))
+                    parts.append(nats)
+            return torch.cat(parts)
+
+        return self.run_within_memory(compute).cpu().numpy()
+
+    @contextmanager
+    def evaluating(self) -> Iterator[Forward]:
+        """Yield a function that runs the module without dropout and without gradients."""
+        was_training = self.module.training
+        self.module.eval()
+        try:
+            with torch.no_grad(), self.autocast():
+                yield self.family.prepare(self.module, self.plan)
+        finally:
+            self.module.train(was_training)
+
+    def run_within_memory(self, function: Callable[[], T]) -> T:
+        """Clear the gradients and return `function()`. Shrink the plan until that call fits in memory."""
+        while True:
+            self.module.zero_grad()
+            try:
+                return function()
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+                smaller = self.plan.shrink(has_checkpointing=self.family.has_checkpointing)
+                if smaller is None:
+                    problem = f"out of memory with the smallest settings ({self.plan})."
+                    raise InsufficientMemory(problem, hint=MEMORY_HINT) from error
+            # Free memory outside the `except` block, because the traceback refers to the activations.
+            self.module.zero_grad()
+            gc.collect()
+            if self.plan.device in ("cuda", "mps"):  # cuBLAS and Triton cannot allocate from torch's cache.
+                getattr(torch, self.plan.device).empty_cache()
+            self.plan = smaller
+            if self._on_shrink is not None:
+                self._on_shrink(smaller)
+
+    def autocast(self) -> AbstractContextManager[object]:
+        """Return a context in which matrix products use the plan's precision."""
+        if self.plan.precision == "fp32":
+            return nullcontext()
+        device = "cpu" if self.plan.device == "meta" else self.plan.device  # "meta" has no autocast of its own.
+        return torch.autocast(device, DTYPES[self.plan.precision])
+
+    def upload(self, x: Tensor) -> Tensor:
+        """Copy a tensor to the device. On CUDA, do not wait for the work that is queued there."""
+        if self.plan.device == "cuda" and x.is_cpu:
+            x = x.pin_memory()
+        return x.to(self.plan.device, non_blocking=self.plan.device == "cuda")
 
 
-def upload(x: Tensor, device: torch.device) -> Tensor:
-    """Copy a tensor to the device. On CUDA, do not wait for the work that is queued there."""
-    if device.type == "cuda" and x.is_cpu:
-        x = x.pin_memory()
-    return x.to(device, non_blocking=device.type in ("cuda", "meta"))
+def next_token_nats(
+    forward: Forward, sequences: Tensor, state: RecurrentState | None = None
+) -> tuple[Tensor, RecurrentState | None]:
+    """Return the cross-entropy [B, L] of predicting each token of `sequences` [B, L + 1], and the detached state."""
+    logits, state = forward(sequences[:, :-1], state)
+    targets = sequences[:, 1:]
+    is_time_major = logits.stride(1) > logits.stride(0)
+    if is_time_major:  # Flattening the logits in the order of their memory needs no copy.
+        logits = logits.transpose(0, 1)
+        targets = targets.T
+    nats = F.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="none").view(targets.shape)
+    return nats.T if is_time_major else nats, None if state is None else state.detach()
+
+
+def _wait_for(x: Tensor) -> Tensor:
+    """Return `x` on the CPU. Unlike `cpu` alone, this sleeps while a GPU works, which frees a core."""
+    if x.is_cuda:
+        event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        event.record(torch.cuda.current_stream(x.device))
+        event.synchronize()
+    return x.cpu()

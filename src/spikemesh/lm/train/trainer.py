@@ -1,4 +1,4 @@
-"""The built-in trainer: the spiking model, its optimizer and an ordinary training loop.
+"""The built-in trainer: a model, its optimizer and an ordinary training loop.
 
 `Trainer.run` takes steps on this worker's batches, and calls the step hook after each. The hook decides
 when a round ends or other workers' updates are due. The `Learner` then does that work with the *outer optimizer*, which
@@ -11,7 +11,6 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -30,21 +29,19 @@ from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.staging import download, upload
 from spikemesh.lm.data.batches import TokenizedText, take_eval_sequences
-from spikemesh.lm.data.documents import Text
-from spikemesh.lm.data.stream import Pieces, Position
-from spikemesh.lm.model import ModelConfig, SpikeMeter, SpikingLM
-from spikemesh.lm.train.accumulation import GradientAccumulator, explain_out_of_memory
-from spikemesh.lm.train.config import TrainConfig
-from spikemesh.lm.train.data_parallel import DataParallelRunner
-from spikemesh.lm.train.device import DevicePlan, make_optimizer
+from spikemesh.lm.data.documents import ConcatenatedText, Text
+from spikemesh.lm.data.stream import BatchStream, Pieces, Position, SpanStream, TextPieces
+from spikemesh.lm.family import Family, list_lr_multipliers, load_module
+from spikemesh.lm.tokenizer import TextTokenizer
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.data_parallel import DataParallelStep
 from spikemesh.lm.train.evaluation import evaluate_loss
+from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.memory import tune_allocator
-from spikemesh.lm.train.param_groups import list_lr_multipliers
-from spikemesh.lm.train.tbptt import TBPTTRunner, stream_batches
+from spikemesh.lm.train.step import DeviceModel, TrainingStep
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
 
-HEAD_NAME = "head.w_out.weight"
 MIN_FLOOR_TOPK = 0.25
 """The fraction of the weights that an update must send for `InnerOptimizer.floor_second_moments` to be used.
 
@@ -58,13 +55,24 @@ FOREGROUND_DEVICES = ("cpu", "mps")
 """These devices train in main memory, where a `Mirror` would crowd out the model. They do without one."""
 
 
+def stream_batches(
+    text: Text | Pieces, tokenizer: TextTokenizer, config: TrainConfig, *, seed: int, position: Position | None = None
+) -> BatchStream:
+    """Return the batches that a worker with this seed reads of a text in memory, or of a dataset."""
+    pieces = TextPieces(text) if isinstance(text, np.ndarray | ConcatenatedText) else text
+    spans = SpanStream(
+        pieces, tokenizer, seq_len=config.seq_len, span_sequences=config.tbptt_sequences, seed=seed, position=position
+    )
+    return BatchStream(spans, config.batch_size)
+
+
 class Trainer(LocalModel):
     """Trains one worker's copy of a run's model.
 
     Use it only in the thread that has created it.
 
     Args:
-        config: The model's architecture.
+        family: The model.
         train_config: Hyperparameters of the inner loop.
         outer_config: Hyperparameters of the outer optimizer.
         initial_weights: The run's initial weights [A].
@@ -82,19 +90,20 @@ class Trainer(LocalModel):
             model itself. By default it does if the device has memory of its own.
 
     Attributes:
-        model: The model that is being trained.
+        step: Takes the training steps.
+        model: The module that is being trained.
         learner: Connects the model to a run.
         batches: Supplies the text of each step.
         data_wait_s: For how long `run` has been waiting for the text of the next step. Other threads may read it.
 
     Raises:
-        InvalidData: If `initial_weights` does not match `config`.
+        InvalidData: If `initial_weights` does not match the model.
         InsufficientMemory: If the model does not fit on the device.
     """
 
     def __init__(
         self,
-        config: ModelConfig,
+        family: Family,
         train_config: TrainConfig,
         outer_config: OuterConfig,
         initial_weights: Vector,
@@ -110,24 +119,23 @@ class Trainer(LocalModel):
         scratch_folder: Path | None = None,
         in_background: bool | None = None,
     ) -> None:
-        tune_allocator(config.layout)
+        tune_allocator(family.num_parameters)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config = train_config
         # This starts a download, which then overlaps with building the model.
-        self.batches = stream_batches(text, config.tokenizer, train_config, seed=seed, position=position)
+        self.batches = stream_batches(text, family.tokenizer, train_config, seed=seed, position=position)
         self.data_wait_s = 0.0
-        self._accumulator = GradientAccumulator(plan, on_shrink)
         with explain_out_of_memory():
-            self.model = SpikingLM.from_flat(config, initial_weights).to(plan.device)
-            self._optimizer = make_optimizer(self.model, train_config, plan)
-        self._held_out = None if held_out is None else TokenizedText(held_out, config.tokenizer)
-        make_runner = TBPTTRunner if ranks is None else partial(DataParallelRunner, ranks)
-        self._runner = make_runner(self.batches, train_config, accumulator=self._accumulator)
+            self.model = load_module(family, initial_weights)
+        on_device = DeviceModel(family, self.model, plan, on_shrink)
+        make_step = TrainingStep if ranks is None else partial(DataParallelStep, ranks)
+        self.step = make_step(on_device, train_config)
+        self._held_out = None if held_out is None else TokenizedText(held_out, family.tokenizer)
         self._last_lr = 0.0
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # The optimizer can use another beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
-        self._optimizer.in_swarm = True
+        self.step.optimizer.in_swarm = True
 
         if in_background is None:
             in_background = plan.device not in FOREGROUND_DEVICES
@@ -136,7 +144,7 @@ class Trainer(LocalModel):
             ParameterVector(self.model) if mirror is None else mirror,
             outer_config,
             fixed_point_exponent=fixed_point_exponent,
-            lr_multipliers=list_lr_multipliers(config, train_config),
+            lr_multipliers=list_lr_multipliers(family, train_config),
             merged=initial_weights,
             scratch_folder=scratch_folder,
         )
@@ -146,7 +154,7 @@ class Trainer(LocalModel):
     @property
     def plan(self) -> DevicePlan:
         """The current plan. Its micro-batch shrinks if the device runs out of memory."""
-        return self._accumulator.plan
+        return self.step.model.plan
 
     def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
         """Train as a worker of a run, until the run's budget is spent or the node stops.
@@ -183,20 +191,19 @@ class Trainer(LocalModel):
             progress: The fraction of the budget that the swarm has trained, from 0 to 1. It sets the learning rate.
         """
         lr = self.train_config.compute_lr(progress, self._last_lr)
-        with SpikeMeter(self.model) as meter:
-            report = self._runner.train_step(self.model, self._optimizer, self.learner.step, lr)
+        report = self.step.run_next(self.batches, lr)
         self._last_lr = lr
         self._round_lr += lr
-        return replace(report, metrics={"spike_rate": meter.mean_rate})
+        return report
 
     # --- What the learner needs. See `LocalModel`.
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
         max_change = self.train_config.compute_max_change(self._round_lr)
         self._round_lr = 0.0
-        self._optimizer.in_swarm = num_workers > 1
-        if self._optimizer.in_swarm and self.learner.outer.config.topk_fraction >= MIN_FLOOR_TOPK:
-            self._optimizer.floor_second_moments(HEAD_NAME)
+        self.step.optimizer.in_swarm = num_workers > 1
+        if self.step.optimizer.in_swarm and self.learner.outer.config.topk_fraction >= MIN_FLOOR_TOPK:
+            self.step.optimizer.floor_second_moments()
         return RoundSummary(max_change)
 
     def compute_loss(self, theta: Vector) -> float:
@@ -204,27 +211,21 @@ class Trainer(LocalModel):
         assert self._held_out is not None
         config = self.train_config
         sequences = take_eval_sequences(self._held_out, num_sequences=config.batch_size, seq_len=config.seq_len)
-
-        def compute_with(plan: DevicePlan) -> float:
-            with plan.autocast():
-                return evaluate_loss(plan.prepare(self.model), sequences, batch_size=plan.micro_batch)
-
-        return self._accumulator.run_within_memory(self.model, compute_with)
+        return evaluate_loss(self.step.model, sequences)
 
     def reset(self) -> None:
         """Restart the optimizer, like a worker that has just joined, but continue with new batches."""
-        self._optimizer.reset()
-        self._runner.reset()
+        self.step.reset()
         self._last_lr = 0.0
         self._round_lr = 0.0
 
     def state(self, *, copy: bool) -> Tensors:
         lrs = np.array([self._last_lr, self._round_lr], np.float64)
-        return {**self._optimizer.state(copy=copy), "lrs": lrs}
+        return {**self.step.optimizer.state(copy=copy), "lrs": lrs}
 
     def load_state(self, state: State) -> None:
         check_state(state, {"lrs": ((2,), np.float64)})
-        self._optimizer.load_state(state)
+        self.step.optimizer.load_state(state)
         self._last_lr, self._round_lr = state["lrs"][0:2].tolist()
 
 

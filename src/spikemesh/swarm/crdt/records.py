@@ -79,6 +79,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         round_s: The length of the guests' rounds in a public run. None stands for a default, which depends on the size
             of the model and on the number of sealers.
         model: The model configuration.
+        model_files: Further data of the model, such as its tokenizer. It is never code.
+        reference_losses: What the founder's code for the model has computed on fixed inputs.
         train: The configuration of local training.
         outer: The configuration of the outer optimizer.
         tensors: The name and shape of each trainable tensor, sorted by name. The flat parameter vector concatenates the
@@ -103,6 +105,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     round_tokens: int | None = None
     round_s: float | None = None
     model: dict[str, Scalar]
+    model_files: bytes = b""
+    reference_losses: tuple[float, ...] = ()
     train: dict[str, Scalar]
     outer: dict[str, Scalar]
     tensors: tuple[TensorSpec, ...]

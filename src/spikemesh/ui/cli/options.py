@@ -127,6 +127,12 @@ def complete_preset() -> list[str]:
     return [*PRESET_NAMES]
 
 
+FAMILY_OPTION = typer.Option(
+    "--model",
+    metavar="MODEL",
+    help="The model: hf:OWNER/NAME or a local folder of Hugging Face transformers, a Python file that defines a model "
+    "family, or the name of an installed family. Default: spiking.",
+)
 SET_OPTION = typer.Option(
     "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
 )

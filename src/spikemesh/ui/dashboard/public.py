@@ -17,8 +17,8 @@ from collections.abc import Iterator
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.dataset import list_guest_options, read_run_dataset
-from spikemesh.lm.loading import ARCHITECTURE, read_model_config
-from spikemesh.lm.usage import estimate_guest_usage
+from spikemesh.lm.plan.usage import estimate_guest_usage
+from spikemesh.lm.registry import has_family, read_family
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.config.node_config import NodeConfig, decode_path
@@ -61,7 +61,7 @@ class PublicPage:
         self._join_options = list_guest_options(dataset, config)
         self._description = {
             "run_name": sanitize_line(genesis.name),
-            "num_weights": read_model_config(genesis).layout.num_weights,
+            "num_weights": read_family(genesis).num_weights,
             "num_parameters": genesis.num_coordinates,
             "dataset": sanitize_line(dataset.name, 200),
             "hub_repo": dataset.hub_repo,
@@ -74,7 +74,7 @@ class PublicPage:
         if not folder.has_genesis:
             raise SpikemeshError("only the admin's node or a sealer can write the page.", hint="Join without --page.")
         genesis = folder.read_genesis()
-        if not genesis.is_public or genesis.architecture != ARCHITECTURE:
+        if not genesis.is_public or not has_family(genesis):
             hint = f"Omit --page. If it is saved, run `spikemesh config {quote_path(folder.path)} --unset page`."
             raise SpikemeshError("only a run that was created with `init --public` can have a page.", hint=hint)
         if not config.installer:

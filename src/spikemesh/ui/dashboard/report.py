@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
@@ -109,7 +109,7 @@ def _drop_hint(notice: Hinted) -> Hinted:
 def _sample_current_model(run: RunFolder) -> ModelSample | None:
     """Generate text anew, because the node's saved sample may be old. None if the model is too large or unknown."""
     genesis = run.read_genesis()
-    sample_model = SPIKING_MODEL.for_run(genesis).sample
+    sample_model = LANGUAGE_MODEL.for_run(genesis).sample
     if sample_model is None or genesis.num_coordinates > MAX_PARAMETERS:
         return None
     merged = read_merged_weights(run.path)

@@ -17,9 +17,16 @@ from collections.abc import Collection
 import msgspec
 
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.loading import read_model_config
-from spikemesh.lm.model import SpikingLM
-from spikemesh.lm.train import TBPTTRunner, TrainConfig, held_out_loss, make_optimizer, stream_batches
+from spikemesh.lm.family import load_module
+from spikemesh.lm.registry import read_family
+from spikemesh.lm.train import (
+    DeviceModel,
+    DevicePlan,
+    TrainConfig,
+    TrainingStep,
+    held_out_loss,
+    stream_batches,
+)
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
@@ -48,22 +55,23 @@ def train_baselines(
 ) -> Baselines:
     """Train both baselines for the run in `founder`. `worker_tokens` has each worker's merged tokens."""
     genesis = founder.read_genesis()
+    family = read_family(genesis)
     run_config = TrainConfig.from_run(genesis.train)
 
     def train(name: str, num_workers: int, num_tokens: int) -> Baseline:
         """Train with the batch size of `num_workers` together."""
         config = run_config.replace(batch_size=num_workers * run_config.batch_size)
         tensors = read_initial_tensors(founder.path, genesis, [INITIAL_WEIGHTS_KEY])
-        model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
-        batches = stream_batches(corpus.train_text, model.config.tokenizer, config, seed=BASELINE_SEED + seed)
-        runner = TBPTTRunner(batches, config)  # It carries the neurons' state between batches (truncated BPTT).
-        optimizer = make_optimizer(model, config)
+        module = load_module(family, tensors[INITIAL_WEIGHTS_KEY])
+        model = DeviceModel(family, module, DevicePlan(micro_batch=config.batch_size))
+        batches = stream_batches(corpus.train_text, family.tokenizer, config, seed=BASELINE_SEED + seed)
+        step = TrainingStep(model, config)
         step_tokens = config.batch_size * config.seq_len
         num_steps = math.ceil(num_tokens / step_tokens)
         progress.begin(f"training the {name} baseline", num_steps, "steps")
         num_bytes = 0
-        for step, lr in enumerate(config.iter_lrs(num_steps)):
-            report = runner.train_step(model, optimizer, step, lr)
+        for lr in config.iter_lrs(num_steps):
+            report = step.run_next(batches, lr)
             num_bytes += report.num_bytes
             progress.advance(1)
         loss_nats = held_out_loss(model, corpus.held_out_text, progress)

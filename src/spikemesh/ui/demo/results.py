@@ -14,9 +14,11 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.inference import Runtime, generate
-from spikemesh.lm.loading import load_model_file
-from spikemesh.lm.train import bigram_loss, held_out_loss
+from spikemesh.lm.train import DeviceModel, DevicePlan, bigram_loss, held_out_loss
+from spikemesh.lm.train.evaluation import EVAL_BATCH_SIZE
+from spikemesh.models.loading import load_model_file
+from spikemesh.models.spiking.family import SpikingFamily
+from spikemesh.models.spiking.inference import Runtime, generate
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -93,6 +95,7 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     model = load_model_file(folder / FOUNDER)
     num_parameters = nodes[FOUNDER].num_parameters
     progress.begin("generating a sample", 0)
+    on_cpu = DeviceModel(SpikingFamily(model.config), model, DevicePlan(micro_batch=EVAL_BATCH_SIZE))
     runtime = Runtime(model.to_weights())
     sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
     return Results(
@@ -114,7 +117,7 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
             )
             for name, node in nodes.items()
         ],
-        loss_nats=held_out_loss(model, corpus.held_out_text, progress),
+        loss_nats=held_out_loss(on_cpu, corpus.held_out_text, progress),
         bigram_loss_nats=bigram_loss(corpus.train_text, corpus.held_out_text),
         encoded_bytes_per_parameter=update_bytes / num_parameters,
         transport_bytes_per_parameter=download_bytes / num_parameters,

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 
 from rich.cells import cell_len, set_cell_size
 
-from spikemesh.lm.inference.shading import spread_indices
-from spikemesh.lm.inference.watch import SpikeTrace
+from spikemesh.models.spiking.inference.shading import spread_indices
+from spikemesh.models.spiking.inference.watch import SpikeTrace
 
 BRAILLE = "".join(chr(0x2800 + dots) for dots in range(256))
 """The glyphs for eight neurons. Bit i of the index says whether neuron i fired, and Unicode gives each bit a dot."""

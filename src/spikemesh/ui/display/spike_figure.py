@@ -21,8 +21,8 @@ from matplotlib.figure import Figure
 from matplotlib.patches import PathPatch, Rectangle
 from matplotlib.path import Path
 
-from spikemesh.lm.inference.shading import shade_events, spread_indices
-from spikemesh.lm.inference.watch import SpikeTrace
+from spikemesh.models.spiking.inference.shading import shade_events, spread_indices
+from spikemesh.models.spiking.inference.watch import SpikeTrace
 
 FORMATS = (".svg", ".png")
 """The supported file suffixes."""

@@ -1,7 +1,7 @@
 """`spikemesh admin` and its subcommands, which invite members and moderate a run.
 
 This module only parses and prints, and `run.admin` does the work. `budget`, `sealer`, `ban`, `retract` and `rollback`
-go through `Run`, which shows a preview before it signs the decision. `SPIKING_MODEL` supplies the functions that need
+go through `Run`, which shows a preview before it signs the decision. `LANGUAGE_MODEL` supplies the functions that need
 the model, such as measuring the held-out loss.
 
 `run.admin.commands` is imported inside the functions that use it, because it needs the optional `node` dependencies,
@@ -20,7 +20,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.lm.model_functions import SPIKING_MODEL
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.admin.history import LogEntry, Member, read_budget, read_log, read_members
 from spikemesh.run.config.parsing import check_invite_name, parse_tokens
 from spikemesh.run.folder import RunFolder
@@ -56,7 +56,7 @@ admin = typer.Typer(
 def _open_run(folder: Path, *, dry_run: bool, yes: bool, as_json: bool) -> Run:
     """Return a run that shows a preview before it signs a decision, and asks for confirmation if necessary."""
     confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
-    return Run(RunFolder.open_existing(folder), SPIKING_MODEL, confirm=confirm)
+    return Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
 
 
 @admin.command(cls=Subcommand)
@@ -79,7 +79,7 @@ def invite(
     run = RunFolder.open_existing(folder)
     from spikemesh.run.admin import commands
 
-    outcome = commands.invite(run, SPIKING_MODEL, name)
+    outcome = commands.invite(run, LANGUAGE_MODEL, name)
     if as_json:
         print_json(outcome)
         return
@@ -272,13 +272,13 @@ def log(
     """
     run = RunFolder.open_existing(folder)
     with show_progress(hidden=as_json) as progress:
-        entries = read_log(run, SPIKING_MODEL, limit=limit or None, measure=measure, progress=progress)
+        entries = read_log(run, LANGUAGE_MODEL, limit=limit or None, measure=measure, progress=progress)
     if as_json:
         print_json(entries)
     elif not entries:
         print("this node has no updates yet")
     else:
-        _print_entries(entries, SPIKING_MODEL.for_run(run.read_genesis()), measure=measure)
+        _print_entries(entries, LANGUAGE_MODEL.for_run(run.read_genesis()), measure=measure)
 
 
 def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measure: bool) -> None:
@@ -442,7 +442,7 @@ def sync(
     from spikemesh.run.admin import commands
 
     run = RunFolder.open_existing(folder)
-    outcome = commands.sync(run, SPIKING_MODEL)
+    outcome = commands.sync(run, LANGUAGE_MODEL)
     if as_json:
         print_json(outcome)
     else:

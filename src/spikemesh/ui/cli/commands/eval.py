@@ -49,7 +49,7 @@ def eval(
       spikemesh eval my-run --data test.txt
       spikemesh eval model.safetensors --data test.parquet --column content --quantize int4 --json
     """
-    from spikemesh.lm.evaluation import evaluate
+    from spikemesh.models.evaluation import evaluate
 
     weights = quantize.weight_format
     with show_progress() as progress:

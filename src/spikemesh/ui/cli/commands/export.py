@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from spikemesh.lm.loading import ARCHITECTURE, find_source_run, read_model_and_run
+from spikemesh.models.loading import ARCHITECTURE, find_source_run, read_model_and_run
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
@@ -86,7 +86,7 @@ def export(
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
     require_new_file(out, force=force)
-    from spikemesh.lm.model import write_model_file
+    from spikemesh.models.spiking.model import write_model_file
 
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
@@ -103,7 +103,7 @@ def export(
 
 
 def _export_hf(source: Path, out: Path, data: str | None, column: str, *, force: bool) -> None:
-    from spikemesh.lm.export.export import export_hf
+    from spikemesh.models.spiking.export.export import export_hf
 
     with show_progress() as progress:
         result = export_hf(source, out, data=data, column=column, force=force, progress=progress)

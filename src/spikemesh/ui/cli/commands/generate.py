@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import DataError, require_extras
-from spikemesh.lm.generation import DEFAULT_TEMPERATURE, encode_prompt
-from spikemesh.lm.loading import find_source_run, read_model
-from spikemesh.lm.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
+from spikemesh.models.generation import DEFAULT_TEMPERATURE, encode_prompt
+from spikemesh.models.loading import find_source_run, read_model
+from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import MODEL_HELP, QUANTIZE_OPTION, Quantization, require_new_file
@@ -31,8 +31,8 @@ from spikemesh.utils.files.text import to_utf8
 from spikemesh.utils.system.terminal import has_small_font
 
 if TYPE_CHECKING:
-    from spikemesh.lm.inference.runtime import Session
-    from spikemesh.lm.inference.watch import SpikeTrace
+    from spikemesh.models.spiking.inference.runtime import Session
+    from spikemesh.models.spiking.inference.watch import SpikeTrace
 
 DEFAULT_LENGTH = 200
 DEFAULT_WATCH_LENGTH = 40
@@ -145,7 +145,7 @@ def generate(
     refuse_options(context, ["out", "force"], "applies only with --watch")
     if length == 0:
         context.fail("--length 0 applies only with --watch.")
-    from spikemesh.lm.inference import Runtime, sample
+    from spikemesh.models.spiking.inference import Runtime, sample
 
     weights = read_model(source, quantize.weight_format)
     session = Runtime(weights, weight_format=quantize.weight_format).new_session()
@@ -191,7 +191,7 @@ def _print_completion(session: Session, prompt: bytes, completion: Iterator[int]
 def _record_spikes(
     source: Path, prompt: bytes, num_bytes: int, quantize: Quantization, *, temperature: float, seed: int
 ) -> SpikeTrace:
-    from spikemesh.lm.inference.watch import check_length, watch
+    from spikemesh.models.spiking.inference.watch import check_length, watch
     from spikemesh.ui.display.progress import show_progress
 
     with usage_errors():

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.loading import ARCHITECTURE, read_model_config
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
 from spikemesh.run.config.node_config import PERMISSION_OPTIONS, get_changed_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
@@ -23,6 +22,7 @@ from spikemesh.ui.cli.options import (
     COLUMN_HELP,
     DATA_HELP,
     EVAL_DATA_HELP,
+    FAMILY_OPTION,
     PRESET_HELP,
     RELAY_HELP,
     SET_OPTION,
@@ -36,7 +36,8 @@ from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_tokens, quote_path
 
 if TYPE_CHECKING:
-    from spikemesh.lm.create import Inheritance, RunRequest, TokenizerFit
+    from spikemesh.lm.create import TokenizerFit
+    from spikemesh.models.new_run import Inheritance, RunRequest
 
 
 def init(
@@ -56,7 +57,8 @@ def init(
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
-    model: Annotated[
+    model: Annotated[str | None, FAMILY_OPTION] = None,
+    source: Annotated[
         Path | None,
         typer.Option(
             "--from",
@@ -76,7 +78,7 @@ def init(
         typer.Option(
             "--show",
             metavar="PRESET",
-            help="Print all values of a preset as TOML and exit.",
+            help="Print all values of a preset as TOML and exit. With --model, pass `defaults`.",
             autocompletion=complete_preset,
         ),
     ] = None,
@@ -131,8 +133,11 @@ def init(
     with usage_errors("--tokens"):
         overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     if show is not None:
+        from spikemesh.models.new_run import choose_model
+
+        shown = None if show == "defaults" else show
         with usage_errors():
-            preset_toml = format_preset(show, overrides=overrides)
+            preset_toml = format_preset(shown, choose_model(model, shown, overrides))
         print(preset_toml, end="")
         return
     if folder is None:
@@ -141,7 +146,7 @@ def init(
         name = check_run_name(name)
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
-    from spikemesh.lm.create import RunRequest, create_requested_run
+    from spikemesh.models.new_run import RunRequest, create_requested_run
     from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
     location = join_locations(data) if data else None
@@ -149,7 +154,8 @@ def init(
     check_dataset_exists(eval_data)
     request = RunRequest(
         name=name,
-        init_from=model,
+        model=model,
+        init_from=source,
         data=location,
         column=column,
         eval_data=eval_data,
@@ -160,7 +166,7 @@ def init(
         relay=parse_relays(relay),
         public=public,
     )
-    if model is not None and is_attached_source(model):
+    if source is not None and is_attached_source(source):
         unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
     run = RunFolder(folder)
@@ -185,7 +191,9 @@ def _print_tokenizer(fit: TokenizerFit) -> None:
 
 def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritance) -> None:
     """Say which options and hyperparameters the new run has taken over because of `--from`."""
-    tokenizer = read_model_config(run.read_genesis()).tokenizer
+    from spikemesh.lm.registry import read_family
+
+    tokenizer = read_family(run.read_genesis()).tokenizer
     print(f"the run keeps the model's tokenizer of {len(tokenizer):,} tokens")
     if "data" in inherited.options:
         print(escape_name(f"the node will train on {inherited.options['data']}"))
@@ -198,13 +206,14 @@ def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritan
 
 def _print_summary(run: RunFolder, request: RunRequest) -> None:
     from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
+    from spikemesh.lm.registry import has_family, read_family
     from spikemesh.run.keys import get_admin_key_path
 
     genesis = run.read_genesis()
     print(f"run {run.read_run_id().hex()} in {run.path}")
-    if genesis.architecture == ARCHITECTURE:
-        layout = read_model_config(genesis).layout
-        print(f"the model has {format_model_size(layout.num_weights, layout.num_parameters)}")
+    if has_family(genesis):
+        family = read_family(genesis)
+        print(f"the model has {format_model_size(family.num_weights, family.num_parameters)}")
     if genesis.budget_tokens is not None:
         command = f"spikemesh admin budget {quote_path(run.path)} TOKENS"
         budget = format_tokens(genesis.budget_tokens)
@@ -213,7 +222,7 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
     command = f"spikemesh admin sealer {quote_path(run.path)} KEY"
     print(f"once others have joined, name a second sealer, so that the run does not depend on your node: {command}")
-    if genesis.architecture != ARCHITECTURE:
+    if not has_family(genesis):
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
     saved = run.read_config()

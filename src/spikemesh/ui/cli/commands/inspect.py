@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from spikemesh.errors import InvalidData
-from spikemesh.lm.pretrained import find_model
+from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.ui.cli.render.text import (
     describe_ignored,
     escape_name,
@@ -61,7 +61,7 @@ def inspect(
 def _describe_model(path: Path) -> dict[str, Any] | None:
     """Return the sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
     from spikemesh.checkpoint import open_checkpoint
-    from spikemesh.lm.model import MODEL_KEY, read_model_file
+    from spikemesh.models.spiking.model import MODEL_KEY, read_model_file
 
     with closing(open_checkpoint(path)) as checkpoint:
         if MODEL_KEY not in checkpoint.metadata:

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from spikemesh.lm.model_functions import SPIKING_MODEL
 from spikemesh.lm.worker import prepare_training
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_dataset, encode_path
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.default_folder import find_default_folder
@@ -308,7 +308,7 @@ def join(
             prepare_training, is_data_explicit="data" in options, pause_on_battery=True, ranks=ranks, progress=progress
         )
         target = (folder or find_default_folder()) if run is None else run
-        setup = prepare_join(target, folder, options, prepare, model=SPIKING_MODEL)
+        setup = prepare_join(target, folder, options, prepare, model=LANGUAGE_MODEL)
     public_page = None
     if setup.config.page:
         from spikemesh.ui.dashboard.public import PublicPage

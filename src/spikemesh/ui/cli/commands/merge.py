@@ -1,6 +1,6 @@
 """`spikemesh merge`: merge checkpoints into one.
 
-Most of this file declares options. The work is done by `lm.merging`, which is `checkpoint.merge` with added support for
+Most of this file declares options. The work is done by `models.spiking.merging`, which is `checkpoint.merge` with added support for
 spikemesh's own model files. In this module, a *weight* is an input's merge coefficient, not a model parameter.
 """
 
@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from spikemesh.kernels.merge.methods import METHODS, SUMMARIES
-from spikemesh.lm.pretrained import find_model
+from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.render.merge import print_dry_run, print_merge_report
 from spikemesh.ui.display.progress import show_progress
@@ -216,7 +216,7 @@ def merge(
     }
     from spikemesh.checkpoint import check_destination
     from spikemesh.checkpoint.plan.weights import to_fraction
-    from spikemesh.lm import merging
+    from spikemesh.models.spiking import merging
 
     with usage_errors("--weight"):
         has_weight = any(to_fraction(text, signed=True) != 1 for text in weight or ())

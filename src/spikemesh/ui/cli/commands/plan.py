@@ -1,6 +1,6 @@
 """`spikemesh plan`: estimate what a run asks of each worker, and how long it takes.
 
-`lm.planner` computes all numbers. This module prints them in sections, each from a function that yields (label,
+`lm.plan.planner` computes all numbers. This module prints them in sections, each from a function that yields (label,
 text) rows. The `follower_` sizes are for a node that does not train. A *restore point* is an older merged model that a
 node keeps on disk.
 """
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
-from spikemesh.lm.presets.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
@@ -29,7 +29,7 @@ from spikemesh.utils.units import format_bytes, format_count, format_duration, f
 
 if TYPE_CHECKING:
     from spikemesh.lm.data.estimate import DatasetEstimate
-    from spikemesh.lm.planner import RunPlan
+    from spikemesh.lm.plan.planner import RunPlan
 
 _number_option = partial(typer.Option, min=1e-6, max=1e9)
 
@@ -112,7 +112,7 @@ def plan(
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
-    from spikemesh.lm.planner import Scenario, plan_run
+    from spikemesh.lm.plan.planner import Scenario, plan_run
 
     with usage_errors("--set"):
         set_values = parse_overrides(assignments or ())

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import Divergence
-from spikemesh.lm.pretrained import find_model
+from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.ui.cli.render.text import MAX_LISTED, escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes, format_count
@@ -34,7 +34,7 @@ def verify(
     A merged checkpoint records which inputs and options produced it. This command repeats that merge and compares the
     result with MERGED, bit for bit. If the two differ, the exit code is 9. No checkpoint is written.
     """
-    from spikemesh.lm.merging import verify as run
+    from spikemesh.models.spiking.merging import verify as run
 
     inputs = [find_model(path) for path in inputs]
     base = base and find_model(base)

@@ -22,15 +22,15 @@ import msgspec
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.benchmark import measure_round, measure_steps, read_preset
 from spikemesh.lm.create import create_run
-from spikemesh.lm.layers.fused.check import TRITON_VARIABLE
-from spikemesh.lm.model.fused_check import explain_unsupported, find_fused_problem
-from spikemesh.lm.planner import find_t4_speed
+from spikemesh.lm.plan.planner import find_t4_speed
+from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset, load_preset, with_budget
-from spikemesh.lm.size import estimate_footprint
-from spikemesh.lm.train.agreement import compare_with_cpu
 from spikemesh.lm.train.device import DTYPES, DevicePlan, plan_training, select_device
+from spikemesh.models.benchmark import measure_round, measure_steps, read_preset
+from spikemesh.models.spiking.agreement import compare_with_cpu
+from spikemesh.models.spiking.layers.fused.check import TRITON_VARIABLE
+from spikemesh.models.spiking.model.fused_check import explain_unsupported, find_fused_problem
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Row

@@ -141,18 +141,18 @@ def check_training_state(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that the node's dataset, if it has one, is usable and is the one that the node last trained on."""
-    from spikemesh.lm.loading import ARCHITECTURE
+    from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker_data import load_own_dataset
 
     config = run.read_config()
-    if config.train and config.data and genesis.architecture == ARCHITECTURE:
+    if config.train and config.data and has_family(genesis):
         dataset = load_own_dataset(run, config, is_explicit=False)
         yield ok("dataset", f"{dataset.name} is usable")
 
 
 def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that the run's model fits in this machine's memory and on its disk."""
-    from spikemesh.lm.loading import ARCHITECTURE
+    from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker import TrainingSetup, plan_device
     from spikemesh.run.capacity import check_join
 
@@ -162,7 +162,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     training = None
     if config.train and not missing_packages("train"):
         with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
-            if genesis.architecture == ARCHITECTURE:
+            if has_family(genesis):
                 training = plan_device(TrainingSetup(config=config), genesis)
     check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")

@@ -1,0 +1,171 @@
+"""Refuse a module that volunteers could not train together, before a run is created.
+
+Nodes share only the parameters, so a prediction must follow from those and from the earlier tokens of its text. The
+checks observe what the module computes with the reference weights. They catch mistakes, and prove nothing.
+
+Shape letters: B is the batch size, L the sequence length and V the vocabulary's size.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from spikemesh.diloco.outer.layout import ParameterVector
+from spikemesh.errors import ModelMismatch
+from spikemesh.lm.data import TokenizedText, sample_batch
+from spikemesh.lm.family import Family
+from spikemesh.lm.reference import SEQ_LEN, losses_agree, make_reference_model, make_reference_tokens
+from spikemesh.lm.registry import explain_errors
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.modules import seeded
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep, next_token_nats
+
+NUM_TRIAL_STEPS = 4
+
+
+@lru_cache(1)  # `init` asks before it samples the dataset, and `create_run` asks again.
+def check_family(family: Family, train: TrainConfig) -> None:
+    """Raise `ModelMismatch` if the family's module cannot work in a run."""
+    if train.tbptt_sequences > 1 and not family.is_recurrent:
+        raise ModelMismatch("this model has no recurrent state to carry, so train.tbptt_sequences must be 1.")
+    with explain_errors(family.name):
+        small = family.shrink()
+        if not small.tensors:
+            raise ModelMismatch("the module has no parameters to train.")
+        with seeded(0):
+            model = make_reference_model(small)
+        tokens = torch.from_numpy(make_reference_tokens(small))
+        _check_types(model, tokens[:, :-1])
+        _check_hidden_state(model, tokens)
+        for is_training in (False, True):
+            model.module.train(is_training)
+            _check_causality(model, tokens)
+        if family.is_recurrent:
+            _check_recurrence(model, tokens)
+        model.backward(Batch(tokens))
+        model.backward(Batch(tokens[:1, :2]))  # Micro-batches and prompts have any size.
+
+
+def _check_types(model: DeviceModel, tokens: Tensor) -> None:
+    for name, values in model.module.named_parameters():
+        if values.dtype != torch.float32:
+            hint = "Each worker chooses its own precision, with autocast."
+            raise ModelMismatch(f"parameters must be float32, but {name} is {values.dtype}.", hint=hint)
+    for name, buffer in model.module.named_buffers():
+        if buffer.requires_grad:
+            raise ModelMismatch(f"the buffer {name} requires a gradient.", hint="Make it an nn.Parameter.")
+
+    with model.evaluating() as forward:
+        logits, _ = forward(tokens, None)
+    expected = [*tokens.shape, model.family.vocab_size]
+    actual = list(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
+    if actual != expected:
+        raise ModelMismatch(
+            f"the module must map tokens {list(tokens.shape)} to logits {expected}, but returns {actual}.",
+            hint="If it also returns a state, set is_recurrent = True in its family.",
+        )
+    if not logits.isfinite().all():
+        raise ModelMismatch(
+            "the module's logits are not finite for random weights.",
+            hint="Merging can move a parameter anywhere, so enforce its constraints in `forward`.",
+        )
+
+
+def _check_hidden_state(model: DeviceModel, tokens: Tensor) -> None:
+    """Check that the predictions depend on nothing that nodes do not share."""
+    sequences = tokens.numpy()
+    expected = model.compute_nats(sequences)
+    if not losses_agree(model.compute_nats(sequences), expected):
+        raise ModelMismatch(
+            "the module gives different results for the same tokens, so nodes could not compare their losses.",
+            hint="Reset its neurons at the start of `forward`, and draw random numbers only if `self.training` is set.",
+        )
+
+    buffers = {name: values.clone() for name, values in model.module.named_buffers()}
+    model.module.train()
+    _predict(model, tokens)
+    if not np.array_equal(model.compute_nats(sequences), expected):
+        changed = [name for name, values in model.module.named_buffers() if not values.equal(buffers.get(name, values))]
+        raise ModelMismatch(
+            f"training changes the module's buffers or attributes ({', '.join(changed[:3]) or 'not a buffer'}), but "
+            "nodes share only its parameters.",
+            hint="Replace batch norm by nn.LayerNorm or nn.RMSNorm. `spikemesh.attach` can also average buffers.",
+        )
+
+    with seeded(1):
+        other = make_reference_model(model.family)
+    if not losses_agree(other.compute_nats(sequences), expected):
+        raise ModelMismatch(
+            "the module has random tensors besides its parameters, so each node would build another model.",
+            hint="Store them as nn.Parameter(values, requires_grad=False).",
+        )
+
+
+def _check_causality(model: DeviceModel, tokens: Tensor) -> None:
+    expected = _predict(model, tokens)
+    for position in (2, 3, SEQ_LEN // 2, SEQ_LEN - 1):
+        changed = tokens.clone()
+        changed[:, position:] = tokens[:, position:].flip(0)
+        if _differ(_predict(model, changed)[:, :position], expected[:, :position]):
+            raise ModelMismatch(
+                "the module sees future tokens, so it would learn to copy its targets instead of predicting them.",
+                hint="Give attention a causal mask, pad convolutions on the left, and do not normalize over time.",
+            )
+
+    changed = tokens.clone()
+    changed[::2] = tokens[::2].flip(0)
+    if _differ(_predict(model, changed)[1::2], expected[1::2]):
+        raise ModelMismatch(
+            "the module mixes the sequences of a batch.",
+            hint="Its tokens are [batch, time]. Check that attention and recurrent layers have batch_first=True.",
+        )
+
+
+def _predict(model: DeviceModel, tokens: Tensor) -> Tensor:
+    """Return the logits [B, L, V] for `tokens` [B, L + 1]. Dropout uses the same masks in each call."""
+    with seeded(0), torch.no_grad():
+        logits, _ = model.family.prepare(model.module, model.plan)(tokens[:, :-1], None)
+    return logits
+
+
+def _differ(logits: Tensor, expected: Tensor) -> bool:
+    # A mixture of experts or a Fourier transform rounds differently if any token changes.
+    return bool((logits - expected).abs().max() > 1e-4 * expected.abs().max())
+
+
+def _check_recurrence(model: DeviceModel, tokens: Tensor) -> None:
+    middle = SEQ_LEN // 2
+    with model.evaluating() as forward:
+        expected, _ = next_token_nats(forward, tokens)
+        _, state = next_token_nats(forward, tokens[:, : middle + 1])
+        assert state is not None
+        continued, _ = next_token_nats(forward, tokens[:, middle:], state)
+        restarted, _ = next_token_nats(forward, tokens, state.reset_rows(torch.ones(len(tokens), dtype=torch.bool)))
+    if not losses_agree(continued.numpy(), expected[:, middle:].numpy()):
+        raise ModelMismatch("the module's state is incomplete: it reads a text in two parts differently than in one.")
+    if not losses_agree(restarted.numpy(), expected.numpy()):
+        raise ModelMismatch("the module must treat a state of zeros like None, as the start of a text.")
+
+
+def measure_step_size(family: Family, train: TrainConfig, text: TokenizedText) -> float:
+    """Try the family's own optimizers, and return the value of `TrainConfig.step_size` for them.
+
+    Raises:
+        ModelMismatch: If they fail, or if their state cannot be saved.
+    """
+    sizes = []
+    with explain_errors(family.name), seeded(0):
+        model = DeviceModel(family, family.build(), DevicePlan(micro_batch=1))
+        step = TrainingStep(model, train)
+        weights = ParameterVector(model.module)
+        for index in range(NUM_TRIAL_STEPS):
+            tokens = sample_batch(text, seed=0, step=index, batch_size=train.batch_size, seq_len=train.seq_len)
+            before = weights[:]
+            step.run(Batch(torch.from_numpy(tokens)), train.learning_rate)
+            sizes.append(np.sqrt(np.mean((weights[:] - before) ** 2)))
+        step.optimizer.state()
+    return float(max(sizes)) / (train.learning_rate or 1)

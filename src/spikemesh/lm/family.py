@@ -1,0 +1,275 @@
+"""What a model supplies, so that volunteers can train it. Importing this module does not import torch.
+
+Shape letters: A is the number of parameters, B the batch size, L the sequence length and V the vocabulary's size.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
+
+import numpy as np
+from msgspec import Meta
+
+from spikemesh.errors import InvalidData
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, MAX_VOCAB_SIZE, TextTokenizer, Tokenizer, parse_tokenizer
+from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
+from spikemesh.utils.config import BaseConfig
+from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, is_finite
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+    from torch import nn
+    from torch.optim import Optimizer
+
+    from spikemesh.lm.data import TokenizedText
+    from spikemesh.lm.train.modules import Forward
+    from spikemesh.notices import Notice
+
+MAX_MERGES_CHARS = 350_000
+"""The maximum length of `merges`. The largest vocabulary needs 348,156 characters of base64."""
+
+LOSS_BYTES_PER_LOGIT = 12
+"""The backward pass of the cross-entropy holds the log-probabilities, their gradient and that of the logits."""
+
+
+class FamilyConfig(BaseConfig, frozen=True, kw_only=True):
+    """The options of a model that uses spikemesh's BPE tokenizer: the `[model]` section of a preset.
+
+    A subclass adds fields of the types bool, int, float and str, each with a default. A worker receives their values
+    from the run's organizer, so never use one as a path or as the name of code. `Annotated[int, msgspec.Meta(le=64)]`
+    gives a field bounds.
+
+    Attributes:
+        vocab_size: The number of tokens V. With 257, the model reads bytes.
+        merges: The tokenizer, which `spikemesh init` learns. If it does not fill the vocabulary, the last IDs are
+            never used.
+    """
+
+    vocab_size: Annotated[
+        int,
+        Meta(ge=BYTE_VOCAB_SIZE, le=MAX_VOCAB_SIZE, description="Number of tokens. With 257, the model reads bytes."),
+    ] = BYTE_VOCAB_SIZE
+    merges: Annotated[
+        str, Meta(max_length=MAX_MERGES_CHARS, description="The tokenizer, in base64. If empty, `init` learns one.")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if len(self.tokenizer) > self.vocab_size:
+            raise ValueError(f"the tokenizer has {len(self.tokenizer)} tokens, but vocab_size is {self.vocab_size}")
+
+    @property
+    def tokenizer(self) -> Tokenizer:
+        """Converts between text and this model's tokens."""
+        return parse_tokenizer(self.merges)
+
+
+class Family(ABC):
+    """An architecture of causal language models. An instance is one model of it, without the weights.
+
+    A subclass must define `build`. Everything else has a default, which is derived from that module.
+
+    Example:
+        >>> import spikemesh, torch
+        >>> class Bigrams(spikemesh.Family):
+        ...     def build(self):
+        ...         return torch.nn.Embedding(self.vocab_size, self.vocab_size)
+        >>> Bigrams(Bigrams.Config()).num_parameters
+        66049
+
+    Args:
+        config: An instance of `Config`.
+        files: Data that the model needs besides its config, by name. A run passes it to all nodes, so it is untrusted.
+
+    Attributes:
+        name: What a run calls this family. It is set to the name of the entry point, or of the file without `.py`.
+        Config: The class of the model's options.
+        defaults: Values that replace the defaults of a preset, such as `{"train.learning_rate": 0.001}`.
+        is_recurrent: Whether the module can continue a text from a state. See `build`.
+        has_checkpointing: Whether `prepare` obeys `DevicePlan.checkpointing`.
+    """
+
+    name: ClassVar[str] = ""
+    Config: ClassVar[type[BaseConfig]] = FamilyConfig
+    defaults: ClassVar[Mapping[str, object]] = {"train.learning_rate": 0.002, "train.embedding_lr_mult": 1.0}
+    is_recurrent: ClassVar[bool] = False
+    has_checkpointing: ClassVar[bool] = False
+
+    def __init__(self, config: Any, files: Mapping[str, bytes] = {}) -> None:
+        self.config = config
+        self.files = files
+        self._saved_bytes: dict[int, int] = {}
+
+    @abstractmethod
+    def build(self) -> nn.Module:
+        """Return a new module with float32 parameters, which maps int64 tokens [B, L] to logits [B, L, V].
+
+        If `is_recurrent` is set, the module takes `(tokens, state)` and returns `(logits, state)`. The state is a list
+        of tensors with the batch as their first axis. Both None and zeros must stand for the start of a text.
+        """
+
+    # --- What a family may want to replace.
+
+    @property
+    def tokenizer(self) -> TextTokenizer:
+        """Converts between text and the model's tokens."""
+        tokenizer: Tokenizer = self.config.tokenizer
+        return tokenizer
+
+    @property
+    def vocab_size(self) -> int:
+        """The number of logits V."""
+        return int(self.config.vocab_size)
+
+    def iter_initial_tensors(
+        self, text: TokenizedText, *, seq_len: int, seed: int
+    ) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
+        """Yield the name and the initial values of each parameter. By default, they are those that `build` gives it.
+
+        Args:
+            text: A sample of the run's dataset, for an initialization that depends on data.
+            seq_len: The length of the run's sequences.
+            seed: The random seed of the weights.
+        """
+        from spikemesh.lm.train.modules import seeded
+
+        with seeded(seed):
+            module = self.build()
+        for name, values in module.named_parameters():
+            yield name, values.detach().contiguous().numpy()
+
+    def get_param_group(self, tensor: TensorSpec, train: TrainConfig) -> ParamGroup:
+        """Return the optimizer's options for a parameter. By default, only the hidden matrices decay and allow Muon."""
+        if len(tensor.shape) != 2:
+            return ParamGroup(1.0, 0.0)
+        if tensor.shape[0] == self.vocab_size:  # The embedding or the output layer, which are often one tensor.
+            return ParamGroup(train.embedding_lr_mult, 0.0)
+        return ParamGroup(1.0, train.weight_decay, allows_muon=True)
+
+    def make_optimizers(self, groups: list[dict[str, Any]], train: TrainConfig, plan: DevicePlan) -> list[Optimizer]:
+        """Return the optimizers that together train all parameters, such as `[torch.optim.RMSprop(groups)]`.
+
+        Args:
+            groups: Parameter groups for `torch.optim`. Each has `params`, its peak `lr` and the fields of its
+                `ParamGroup`. The trainer schedules the learning rates.
+            train: By default, `train.optimizer` chooses AdamW, or Muon with AdamW.
+            plan: The device and the precision.
+        """
+        from spikemesh.lm.train.optimizer import make_default_optimizers
+
+        return make_default_optimizers(groups, train, plan)
+
+    def measure(self, module: nn.Module) -> AbstractContextManager[dict[str, float]]:
+        """Return a context around a training step. The metrics in its dictionary then appear in `status`."""
+        return nullcontext({})
+
+    def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
+        """Yield warnings about the metrics of a step."""
+        yield from ()
+
+    # --- What follows from the module. A family replaces these only if it is too large to build, or has own kernels.
+
+    @cached_property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """The layout of the flat parameter vector: the parameters in name order. Tied ones appear once."""
+        from spikemesh.lm.train.modules import find_shapes
+
+        shapes = sorted(find_shapes(self.build).items())
+        return tuple(TensorSpec(name, shape, math.prod(shape), masked=False) for name, shape in shapes)
+
+    @property
+    def num_parameters(self) -> int:
+        return sum(tensor.num_coordinates for tensor in self.tensors)
+
+    @property
+    def num_weights(self) -> int:
+        """The number of parameters, plus the zeros that sparse matrices do not store."""
+        return self.num_parameters
+
+    def shrink(self) -> Self:
+        """Return a small model that runs the same code. The reference losses and the checks of `init` use it."""
+        return self
+
+    def prepare(self, module: nn.Module, plan: DevicePlan) -> Forward:
+        """Return the function that runs `module` as the plan says. This is called again after the weights change."""
+        from spikemesh.lm.train.modules import make_forward
+
+        return make_forward(module, is_recurrent=self.is_recurrent)
+
+    def estimate_pass_bytes(self, train: TrainConfig, plan: DevicePlan) -> int:
+        """Estimate the peak memory of one micro-batch, without the weights and their gradients.
+
+        By default, a trial on the CPU counts the tensors that the module saves for its backward pass.
+        """
+        from spikemesh.lm.train.modules import count_saved_bytes
+
+        if train.seq_len not in self._saved_bytes:
+            module = self.build()
+            forward = self.prepare(module, DevicePlan(micro_batch=1))
+            self._saved_bytes[train.seq_len] = count_saved_bytes(module, forward, train.seq_len)
+        loss_bytes = LOSS_BYTES_PER_LOGIT * train.seq_len * self.vocab_size
+        half_copy_bytes = 0 if plan.precision == "fp32" else 2 * self.num_parameters
+        return half_copy_bytes + plan.micro_batch * (self._saved_bytes[train.seq_len] + loss_bytes)
+
+    def estimate_carried_bytes(self, train: TrainConfig) -> int:
+        """Estimate the size of the recurrent states that are kept between steps, if it matters."""
+        return 0
+
+    def estimate_init_bytes(self, train: TrainConfig) -> int:
+        """Estimate the peak memory of `iter_initial_tensors`."""
+        return 4 * self.num_parameters
+
+    def can_fuse(self, device: str, precision: str) -> bool:
+        """Return whether `prepare` has faster kernels for this device, which agree with the module."""
+        return False
+
+    def find_gpu_problem(self, precision: str) -> Notice | None:
+        """Return a warning if this machine's CUDA device should be able to run those kernels, but cannot."""
+        return None
+
+    def make_speed_test(self) -> Self:
+        """Return a model of the same width, on which an Apple GPU is compared with the CPU."""
+        return self.shrink()
+
+    def check_device(self, train: TrainConfig, plan: DevicePlan) -> None:  # noqa: B027 (It is optional.)
+        """Raise `SpikemeshError` if the plan's GPU computes a wrong step. The trainer checks only its losses."""
+
+
+def describe_size(family: Family) -> str:
+    if family.num_weights == family.num_parameters:
+        return f"{family.num_parameters:,} parameters"
+    return f"{family.num_weights:,} weights, of which {family.num_parameters:,} are trainable"
+
+
+def list_lr_multipliers(family: Family, train: TrainConfig) -> list[LrMultiplier]:
+    """Return the relative learning rate of each tensor of the flat parameter vector."""
+    multipliers = []
+    start = 0
+    for tensor in family.tensors:
+        stop = start + tensor.num_coordinates
+        multipliers.append(LrMultiplier(slice(start, stop), family.get_param_group(tensor, train).lr_multiplier))
+        start = stop
+    return multipliers
+
+
+def load_module(family: Family, theta: Vector) -> nn.Module:
+    """Build the module with the untrusted weights `theta` [A], which are read in slices and so may be on disk.
+
+    Raises:
+        InvalidData: If `theta` does not match the model, or a weight is not finite.
+    """
+    from spikemesh.diloco.outer.layout import ParameterVector
+
+    size = family.num_parameters
+    if theta.dtype != np.float32 or theta.shape != (size,):
+        raise InvalidData(f"expected {size} float32 weights, got {theta.dtype} of shape {theta.shape[:4]}")
+    if not is_finite(theta):
+        raise InvalidData("expected finite weights, got an infinity or NaN")
+    module = family.build()
+    ParameterVector(module).copy_(theta)
+    return module

@@ -1,0 +1,455 @@
+"""Estimate what a run asks of each worker, how long it takes, and what limits its size. This is `spikemesh plan`.
+
+A worker streams its part of the dataset. Every node also downloads every update, and *merges* it into the
+accumulator, its integer sum of all updates. A node's traffic and merge time per round therefore grow with the number of
+workers, while its training time hardly does. The three work in parallel, so the slowest sets the length of a round.
+All workers are assumed to be alike and always online.
+
+In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
+merges one pool of each sealer, whatever the number of guests. `sealer_plan` estimates the sealers' side.
+
+A plan counts tokens, which is not the same as progress. `presets.speedups` has what is known about that.
+
+All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
+presets on an NVIDIA T4. Without a speed, a plan has only sizes.
+
+A step costs the same for any tokens, so speeds and rounds are counted in tokens. The bytes per token convert them to
+amounts of text.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from importlib.resources import files
+from typing import Literal, NamedTuple
+
+import msgspec
+import numpy as np
+
+from spikemesh.diloco.round_length import MAX_LAG
+from spikemesh.lm.data.estimate import DatasetEstimate
+from spikemesh.lm.plan.sealer import SealerPlan, count_needed_sealers, plan_sealer
+from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
+from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
+from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
+from spikemesh.run.usage import DAY_S
+from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.pooling.limits import compute_max_update_tokens
+from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
+
+PASS_S_PER_PARAMETER = 25e-9
+MERGE_S_PER_VALUE = 10e-9
+"""Merging a batch of updates takes one pass over the accumulator, and some time for each value that they send."""
+MERGE_BATCH = 32
+"""The most updates that share one such pass."""
+MERGES_PER_UPDATE = 2
+"""A node adds an update to its current sum on arrival, and to the sum of the history when a manifest lists it."""
+PUBLISH_S_PER_PARAMETER = 150e-9
+"""The time for computing an update and saving the training state, once per round.
+
+A GPU goes on training meanwhile, for up to the fraction `MAX_LAG` of a round, and then waits.
+"""
+ROUND_COPY_S_PER_PARAMETER = 20e-9
+REBASE_COPY_S_PER_PARAMETER = 2e-9
+"""A GPU waits while its state is copied at the end of a round, and while its weights are copied after a rebase."""
+REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
+"""The shortest time between two rebases. A rebase adds the other workers' updates to the weights in training."""
+
+PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 16384: 4.2}
+"""The mean size of a token in simple English prose, by the size of the vocabulary. A larger one gains little more."""
+
+STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "optimizer"
+"""The training options that change the work of a step. Others, such as the learning rate, leave its speed alone."""
+
+Resource = Literal["training", "network", "merging"]
+Origin = Literal["measured", "estimated", "assumed"]
+
+
+class Scenario(msgspec.Struct, frozen=True, kw_only=True):
+    """The workers and the data of a planned run. Its budget is part of the preset.
+
+    Attributes:
+        num_workers: The number of workers.
+        mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
+        dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
+        tokens_per_s: Each worker's measured training speed. None uses the estimate for a T4, if there is one.
+        bytes_per_token: The mean size of a token in the text. None assumes English prose.
+        keep_gb: Each node's disk budget for updates.
+        restore_gb: Each node's disk budget for restore points, which are copies of older models.
+        is_public: Whether the workers are guests, whose updates the sealers pool.
+        num_sealers: The number of sealers of a public run. None takes the fewest that keep up.
+        sealer_mbit: Like `mbit`, for the sealers. None uses `mbit`.
+    """
+
+    num_workers: int
+    mbit: float
+    dataset: DatasetEstimate | None = None
+    tokens_per_s: float | None = None
+    bytes_per_token: float | None = None
+    keep_gb: float
+    restore_gb: float = 0.0
+    is_public: bool = False
+    num_sealers: int | None = None
+    sealer_mbit: float | None = None
+
+
+class Input(msgspec.Struct, frozen=True):
+    """A figure on which a plan depends."""
+
+    name: str
+    value: float
+    unit: str
+    origin: Origin
+    note: str
+
+    @property
+    def quantity(self) -> str:
+        return f"{self.value:,.0f} {self.unit}" if self.value >= 100 else f"{self.value:.3g} {self.unit}"
+
+
+class Timing(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a plan that depends on the training speed. An infinite duration never ends."""
+
+    tokens_per_s: float
+    """The throughput of all workers together, including their waits. The loss does not fall in proportion to it."""
+    bytes_per_s: float
+    """The same speed in bytes of text."""
+    busy_s: dict[Resource, float]
+    """The time for which one round occupies each resource. The three work in parallel."""
+    bottleneck: Resource
+    round_s: float
+    """In a private run, the time of the bottleneck. Workers must slow down to it, or they fall behind."""
+    max_workers: dict[Resource, int]
+    """The largest swarm with which the network, and one core that merges, keep up with training. Empty if public."""
+    join_s: float
+    """The time that a node needs to catch up if it joins at the end of the run."""
+    sealers_away_s: float
+    """The time until workers pause, if the last sealer stops just before it would have sealed."""
+    duration_s: float
+    """The time until the budget is spent."""
+    download_bytes_per_day: int
+    upload_bytes_per_day: int
+    """A worker's mean traffic. The download includes the dataset."""
+
+
+class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `plan_run`. Sizes and traffic are those of one node."""
+
+    scenario: Scenario
+    size: SizeEstimate
+    """The model's size, and the memory that each kind of node needs."""
+    disk_bytes: int
+    """The peak size of a worker's folder, including the stored updates, the restore points and the dataset's cache."""
+    follower_disk_bytes: int
+    """The same for a node that does not train."""
+    restore_bytes: int
+    """The part of both that a full set of restore points takes."""
+    update_bytes: int
+    """The size of a worker's update."""
+    traffic_bytes: int
+    """The updates or pools that a node downloads per round. It uploads about as much, including its own update."""
+    data_traffic_bytes: int
+    """What a worker downloads of the dataset per round."""
+    scoring_bytes: int
+    """The additional disk space that a sealer needs to score the validation set."""
+    join_bytes: int
+    """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
+    budget_bytes: int
+    """The disk budget for updates. A node raises `keep_gb` to this if it is too small for the model."""
+    round_tokens: int
+    """The tokens of one worker in one round."""
+    is_capped: bool
+    """Whether a guest waits in each round, because one update may not claim more tokens."""
+    num_rounds: int
+    num_needed_rounds: int
+    """With fewer rounds than these, much of the workers' training is wasted."""
+    num_useful_workers: int
+    """The largest swarm for which the budget has enough rounds."""
+    num_tokens: int
+    """The run's budget."""
+    text_bytes: int
+    """The size of the text of those tokens."""
+    repeated_fraction: float | None
+    """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
+    timing: Timing | None
+    """None if the scenario gives no training speed, and the package has no estimate for this model."""
+    sealers: SealerPlan | None
+    """The costs of each sealer of a public run."""
+    num_needed_sealers: int | None
+    """The fewest sealers that keep up with a public run. None if no number does, or if the run is private."""
+    inputs: tuple[Input, ...]
+
+
+class _Round(NamedTuple):
+    """What the nodes of a run do in one round.
+
+    Attributes:
+        num_tokens: The tokens of one worker.
+        footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one pool.
+        num_published: The number of these in the whole run.
+        num_received: The number that one worker downloads.
+        fixed_s: The length of a guest's round. A member's round lasts as long as its work takes.
+        is_capped: Whether a guest could train on more tokens than an update may claim.
+    """
+
+    num_tokens: int
+    footprint: Footprint
+    num_published: int
+    num_received: int
+    fixed_s: float | None = None
+    is_capped: bool = False
+
+
+def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
+    """Estimate the costs of training `preset` with the workers of `scenario`.
+
+    Raises:
+        ValueError: If the run is public, and the training speed is unknown.
+    """
+    footprint = estimate_footprint(preset)
+    config = preset.train
+    num_workers = scenario.num_workers
+    keep_gb = scenario.keep_gb
+    token_size = _find_token_size(preset, scenario)
+    text_bytes = round(config.budget_tokens * token_size.value)
+
+    speed = _find_speed(preset, scenario)
+    each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1)
+    update_bytes = footprint.update_bytes
+    sealers = None
+    num_needed_sealers = None
+    if scenario.is_public:
+        if speed is None:
+            raise ValueError(
+                "the plan of a public run needs a worker's speed, and there is no estimate for this model. Measure it "
+                "with `spikemesh doctor --bench --preset PRESET`"
+            )
+        mbit = scenario.sealer_mbit or scenario.mbit
+        num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
+        num_sealers = scenario.num_sealers or num_needed_sealers or 1
+        sealers = plan_sealer(preset, num_sealers, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
+        each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
+        update_bytes = footprint.guest_update_bytes
+    round_tokens = each_round.num_tokens
+    num_updates = math.ceil(config.budget_tokens / round_tokens)
+    num_rounds = math.ceil(num_updates / num_workers)
+    published = each_round.footprint
+    num_published = num_updates * each_round.num_published / num_workers
+
+    # A node forwards about as many updates as it receives. Only its download also includes the dataset.
+    dataset = scenario.dataset
+    traffic_bytes = round(each_round.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
+    data_traffic_bytes = 0
+    if dataset is not None:
+        download_bytes = dataset.estimate_download_bytes(num_rounds * round_tokens * token_size.value)
+        data_traffic_bytes = round(download_bytes / num_rounds * (1 + PROTOCOL_OVERHEAD))
+
+    # Besides the initial weights, a new node needs the sum of the sealed updates, and each of the unsealed ones.
+    unsealed_bytes = min(_estimate_unsealed_bytes(published), round(num_published * published.update_bytes))
+    backlog_bytes = published.estimate_snapshot_bytes(num_published) + unsealed_bytes
+
+    inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes))
+    timing = None
+    if speed is not None:
+        inputs = (speed, *inputs)
+        timing = _estimate_timing(
+            scenario,
+            each_round,
+            steps_s=round_tokens / speed.value,
+            bytes_per_token=token_size.value,
+            num_rounds=max(1, num_updates / num_workers),
+            data_traffic_bytes=data_traffic_bytes,
+            backlog_bytes=backlog_bytes,
+        )
+
+    restore_bytes = published.estimate_restore_bytes(num_published, scenario.restore_gb)
+    cache_bytes = 0 if dataset is None else dataset.cache_bytes
+    follower = replace(published, state_bytes=None)
+    return RunPlan(
+        scenario=scenario,
+        size=estimate_size(preset),
+        disk_bytes=published.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes + cache_bytes,
+        follower_disk_bytes=follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes,
+        restore_bytes=restore_bytes,
+        update_bytes=update_bytes,
+        traffic_bytes=traffic_bytes,
+        data_traffic_bytes=data_traffic_bytes,
+        scoring_bytes=footprint.initial_bytes,
+        join_bytes=footprint.initial_bytes + backlog_bytes,
+        budget_bytes=footprint.get_budget_bytes(keep_gb),
+        round_tokens=round_tokens,
+        is_capped=each_round.is_capped,
+        num_rounds=num_rounds,
+        num_needed_rounds=count_needed_rounds(num_workers),
+        num_useful_workers=count_useful_workers(num_updates),
+        num_tokens=config.budget_tokens,
+        text_bytes=text_bytes,
+        repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
+        timing=timing,
+        sealers=sealers,
+        num_needed_sealers=num_needed_sealers,
+        inputs=inputs,
+    )
+
+
+def _plan_guest_round(preset: Preset, sealers: SealerPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
+    """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
+    pool = estimate_footprint(preset).as_pool(sealers.num_sealers)
+    num_pools = min(sealers.num_sealers, num_guests)  # A sealer without guests publishes nothing.
+    steps_s = sealers.round_s - _estimate_copying_s(pool.num_parameters, num_pools)
+    possible_tokens = math.ceil(steps_s * tokens_per_s)
+    max_tokens = compute_max_update_tokens(
+        pool.num_parameters,
+        round_s=sealers.round_s,
+        budget_tokens=preset.train.budget_tokens,
+        round_tokens=preset.train.round_tokens,
+    )
+    num_tokens = min(possible_tokens, max_tokens)
+    return _Round(num_tokens, pool, num_pools, num_pools, sealers.round_s, is_capped=num_tokens < possible_tokens)
+
+
+def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
+    """Return the user's bytes per token, or else interpolate those of prose for the preset's vocabulary."""
+    if scenario.bytes_per_token is not None:
+        return Input("token size", scenario.bytes_per_token, "bytes", "measured", "as given")
+    vocab_size = preset.model.vocab_size
+    bytes_per_token = estimate_bytes_per_token(vocab_size)
+    return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")
+
+
+def estimate_bytes_per_token(vocab_size: int) -> float:
+    """Estimate the mean size of a token in English prose."""
+    known_sizes = np.log([*PROSE_BYTES_PER_TOKEN])
+    return float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
+
+
+def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:
+    """Return the user's measured speed, or else the estimate for a T4."""
+    if scenario.tokens_per_s is not None:
+        return Input("training speed", scenario.tokens_per_s, "tokens/s", "measured", "as given")
+    tokens_per_s = find_t4_speed(preset)
+    if tokens_per_s is None:
+        return None
+    note = "for a T4, from counted operations at assumed rates; a real one may be slower"
+    return Input("training speed", tokens_per_s, "tokens/s", "estimated", note)
+
+
+def find_t4_speed(preset: Preset) -> float | None:
+    """Return the estimated tokens per second on a T4, if a built-in preset that has one does the same work per step."""
+    # `python -m benchmarks gpu_step --commit` writes this file.
+    t4_speeds: dict[str, float] = json.loads(files("spikemesh.lm.presets").joinpath("t4_speeds.json").read_bytes())
+    for name, tokens_per_s in t4_speeds.items():
+        known = load_preset(name)
+        has_same_settings = all(getattr(known.train, key) == getattr(preset.train, key) for key in STEP_SETTINGS)
+        if known.model == preset.model.replace(merges="") and has_same_settings:
+            return tokens_per_s
+    return None
+
+
+def _estimate_timing(
+    scenario: Scenario,
+    each_round: _Round,
+    *,
+    steps_s: float,
+    bytes_per_token: float,
+    num_rounds: float,
+    data_traffic_bytes: int,
+    backlog_bytes: int,
+) -> Timing:
+    """Estimate the durations of a run in which a worker's steps of one round take `steps_s`."""
+    num_workers = scenario.num_workers
+    footprint = each_round.footprint
+    num_parameters = footprint.num_parameters
+    link_bytes_per_s = scenario.mbit * 1e6 / 8
+    payload_bytes_per_s = link_bytes_per_s / (1 + PROTOCOL_OVERHEAD)
+    data_s = data_traffic_bytes / link_bytes_per_s
+
+    # One update's cost. Merges are counted in full batches, because updates queue up once merging is slow.
+    download_s = footprint.update_bytes / payload_bytes_per_s
+    merge_s = num_parameters * (PASS_S_PER_PARAMETER / MERGE_BATCH + MERGE_S_PER_VALUE * footprint.topk_fraction)
+    relaying_s = each_round.num_received * download_s
+    busy_s: dict[Resource, float] = {
+        "training": _estimate_training_s(num_parameters, steps_s, each_round.num_received),
+        "network": relaying_s + data_s,
+        "merging": each_round.num_published * MERGES_PER_UPDATE * merge_s,
+    }
+    max_workers: dict[Resource, int] = {}
+    if each_round.fixed_s is not None:
+        # Sealers publish by time, so slower training would not help a guest that cannot keep up with the pools.
+        round_s = each_round.fixed_s
+        busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
+    else:
+        round_s = max(busy_s.values())
+        large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
+        max_workers["network"] = 1 + math.floor(max(0, large_swarm_round_s - data_s) / download_s)
+        max_workers["merging"] = math.floor(large_swarm_round_s / (MERGES_PER_UPDATE * merge_s))
+
+    # A node that is catching up also downloads all new updates, so only the rest of its connection serves the backlog.
+    free_share = 1 - each_round.num_published * download_s / round_s
+    catch_up_s = backlog_bytes / (free_share * payload_bytes_per_s) if free_share > 0 else math.inf
+
+    # Nodes may delete only sealed updates. Without a sealer, workers pause once the disk budget is full.
+    reserved_bytes = max_delta_bytes(num_parameters) + _estimate_unsealed_bytes(footprint)
+    num_fitting_updates = (footprint.get_budget_bytes(scenario.keep_gb) - reserved_bytes) / footprint.update_bytes
+
+    tokens_per_s = num_workers * each_round.num_tokens / round_s
+    return Timing(
+        tokens_per_s=tokens_per_s,
+        bytes_per_s=tokens_per_s * bytes_per_token,
+        busy_s=busy_s,
+        bottleneck=max(busy_s, key=busy_s.__getitem__),
+        round_s=round_s,
+        max_workers=max_workers,
+        join_s=footprint.initial_bytes / payload_bytes_per_s + catch_up_s,
+        sealers_away_s=num_fitting_updates / each_round.num_published * round_s,
+        duration_s=num_rounds * round_s,
+        download_bytes_per_day=round((relaying_s + data_s) / round_s * link_bytes_per_s * DAY_S),
+        upload_bytes_per_day=round(relaying_s / round_s * link_bytes_per_s * DAY_S),
+    )
+
+
+def _estimate_unsealed_bytes(footprint: Footprint) -> int:
+    """Estimate the largest size of the tail. A sealer seals when the tail reaches a limit in bytes or in updates."""
+    return min(SEAL_DELTAS * max_delta_bytes(footprint.num_parameters), SEAL_RECORDS * footprint.update_bytes)
+
+
+def _estimate_training_s(num_parameters: int, steps_s: float, num_received: float) -> float:
+    """Add the waits for publishing and for applying the others' updates to the time of one round's steps."""
+    num_rebases = min(num_received, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
+    publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
+    return steps_s + _estimate_copying_s(num_parameters, num_rebases) + max(0, publishing_s - MAX_LAG * steps_s)
+
+
+def _estimate_copying_s(num_parameters: int, num_rebases: float) -> float:
+    """Estimate how long a GPU waits in one round for copies to and from main memory."""
+    return num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
+
+
+def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:
+    if dataset is None:
+        return ()
+    return (
+        Input("dataset", dataset.file_bytes / 1e9, "GB", "measured", "in its training files, as listed or given"),
+        Input("compression", dataset.compression, "bytes of text per byte", "assumed", "as given, or by file type"),
+    )
+
+
+def _list_other_inputs(scenario: Scenario, update_bytes: int) -> tuple[Input, ...]:
+    per_parameter = "ns per parameter"
+    changes = "for the sign of every change" if scenario.is_public else "for changes to random parameters"
+    return (
+        Input("connection", scenario.mbit, "Mbit/s", "assumed", "in both directions, always online"),
+        Input("update size", update_bytes / 1e6, "MB", "estimated", changes),
+        Input("protocol overhead", 100 * PROTOCOL_OVERHEAD, "%", "assumed", "on top of all downloads"),
+        Input(
+            "accumulator pass", 1e9 * PASS_S_PER_PARAMETER, per_parameter, "assumed", f"for up to {MERGE_BATCH} updates"
+        ),
+        Input("merging", 1e9 * MERGE_S_PER_VALUE, "ns per sent value", "assumed", "in addition to the pass"),
+        Input("publishing", 1e9 * PUBLISH_S_PER_PARAMETER, per_parameter, "assumed", "once per round, beside training"),
+        Input("accumulator on disk", VALUE_BYTES, "bytes per changed parameter", "assumed", "for each copy"),
+        Input("memory for merging", MAX_HOST_BYTES / 1e6, "MB", "assumed", "at most, for any model"),
+    )

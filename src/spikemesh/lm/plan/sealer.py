@@ -1,0 +1,147 @@
+"""Estimate what pooling asks of each sealer of a public run, and how many sealers the run needs.
+
+In each round, a sealer downloads one update from each of its guests, screens them on its device, adds them up on its
+CPU and publishes one pool. It is assumed to have the same device as a guest, and not to train.
+"""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from spikemesh.lm.plan.size import estimate_footprint
+from spikemesh.lm.presets import Preset
+from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_screening_bytes
+from spikemesh.run.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
+
+CLOSE_S_PER_PARAMETER = 89e-9
+CLOSE_S_PER_VALUE = 2.2e-9
+"""Closing a batch takes the outer step over the model, and time to check, score and add each sign in the batch."""
+POOL_S_PER_PARAMETER = 10e-9
+"""The time for merging and sealing one pool. The benchmark `public_run` measures all three for `10b`."""
+MATRIX_COPIES = 5
+"""The outer step has this many copies of a matrix in memory. The same benchmark measures that."""
+
+COPY_BYTES_PER_S = 2e9
+"""The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
+DEVICE_COPIES = 5
+"""A batch loads the weights for a gradient and for three losses, and reads the gradient."""
+FORWARD_SHARE = 1 / 3
+"""The time of a forward pass, relative to that of a training step."""
+
+MAX_PLANNED_SEALERS = 32
+
+SERVED_COPIES = 3
+"""How often a sealer must upload each of its pools, so that the guests can relay it to each other."""
+
+
+class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The costs of one sealer.
+
+    Attributes:
+        num_sealers: The number of sealers for which these figures hold.
+        round_s: The length of a round, in which each guest sends one update and each sealer publishes one pool.
+        is_stretched: Whether rounds are longer than the run's setting, because the sealer needs that long.
+        batch_updates: The number of guests' updates in a pool.
+        loads: The used share of each of a sealer's limits. If one exceeds 1, some of the guests' work is late.
+        time_share: The share of its time that a sealer spends on pooling.
+        upload_bytes_per_s: The least that it must upload.
+        max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
+        device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
+        host_bytes: Its main memory, without the GPU's libraries.
+        scratch_bytes: The disk space that it needs besides that of any node which does not train.
+    """
+
+    num_sealers: int
+    round_s: float
+    is_stretched: bool
+    batch_updates: int
+    pool_bytes: int
+    loads: dict[str, float]
+    time_share: float
+    download_bytes_per_s: float
+    upload_bytes_per_s: float
+    max_upload_bytes_per_s: float
+    device_bytes: int
+    host_bytes: int
+    scratch_bytes: int
+
+    @property
+    def keeps_up(self) -> bool:
+        return max(self.loads.values()) <= 1
+
+
+def count_needed_sealers(preset: Preset, *, num_guests: int, tokens_per_s: float, mbit: float) -> int | None:
+    """Return the fewest sealers that keep up with the guests, or None if not even `MAX_PLANNED_SEALERS` do."""
+    for num_sealers in range(1, MAX_PLANNED_SEALERS + 1):
+        if plan_sealer(preset, num_sealers, num_guests=num_guests, tokens_per_s=tokens_per_s, mbit=mbit).keeps_up:
+            return num_sealers
+    return None
+
+
+def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per_s: float, mbit: float) -> SealerPlan:
+    """Estimate the costs of one of `num_sealers`.
+
+    Args:
+        tokens_per_s: The training speed of its device.
+        mbit: The speed of its connection, in each direction.
+    """
+    footprint = estimate_footprint(preset)
+    num_parameters = footprint.num_parameters
+    batch_updates = math.ceil(num_guests / num_sealers)
+    busy_s = estimate_host_s(num_parameters, batch_updates, num_sealers) + estimate_device_s(preset, tokens_per_s)
+    set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_sealers)
+    round_s = max(set_round_s, busy_s / CLOSING_SHARE)
+
+    pool_bytes = footprint.as_pool(num_sealers).update_bytes
+    download_bytes = batch_updates * footprint.guest_update_bytes + (num_sealers - 1) * pool_bytes
+    # A guest relays less than it downloads, by the size of its own update. Its sealer supplies the difference.
+    num_receivers = num_guests + num_sealers - 1
+    upload_bytes = max(download_bytes, min(SERVED_COPIES, num_receivers) * pool_bytes)
+    per_s = (1 + PROTOCOL_OVERHEAD) / round_s
+    link_bytes_per_s = mbit * 1e6 / 8
+
+    smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
+    return SealerPlan(
+        num_sealers=num_sealers,
+        round_s=round_s,
+        is_stretched=round_s > set_round_s,
+        batch_updates=batch_updates,
+        pool_bytes=pool_bytes,
+        loads={
+            "download": download_bytes * per_s / link_bytes_per_s,
+            "upload": upload_bytes * per_s / link_bytes_per_s,
+            "batch": batch_updates / MAX_POOL_ENTRIES,
+        },
+        time_share=busy_s / round_s,
+        download_bytes_per_s=download_bytes * per_s,
+        upload_bytes_per_s=upload_bytes * per_s,
+        max_upload_bytes_per_s=max(upload_bytes * per_s, min(link_bytes_per_s, num_receivers * pool_bytes * per_s)),
+        device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
+        host_bytes=PROCESS_BYTES + estimate_pooling_memory_bytes(preset),
+        scratch_bytes=footprint.estimate_pooling_bytes(batch_updates, num_sealers),
+    )
+
+
+def estimate_pooling_memory_bytes(preset: Preset) -> int:
+    """Estimate a sealer's main memory in addition to its process. Its batch and its outer state are on disk."""
+    largest_matrix = max(math.prod(spec.shape[-2:]) for spec in preset.family.tensors)
+    return estimate_host_bytes(preset.family.num_parameters) + MATRIX_COPIES * WEIGHT_BYTES * largest_matrix
+
+
+def estimate_host_s(num_parameters: int, batch_updates: int, num_sealers: int) -> float:
+    """Estimate a sealer's CPU time in one round, in which it closes a batch and merges a pool of each sealer."""
+    closing_s = CLOSE_S_PER_PARAMETER + CLOSE_S_PER_VALUE * batch_updates
+    return num_parameters * (closing_s + num_sealers * POOL_S_PER_PARAMETER)
+
+
+def estimate_device_s(preset: Preset, tokens_per_s: float) -> float:
+    """Estimate a GPU's time for one batch: a gradient, the three losses of the loss test, and the copies."""
+    num_tokens = preset.train.count_screening_sequences(on_cpu=False) * preset.train.seq_len
+    computing_s = (1 + 3 * FORWARD_SHARE) * num_tokens / tokens_per_s
+    copied_bytes = DEVICE_COPIES * WEIGHT_BYTES * preset.family.num_parameters
+    return computing_s + copied_bytes / COPY_BYTES_PER_S

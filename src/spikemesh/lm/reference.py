@@ -1,0 +1,118 @@
+"""Recognize a node whose code computes another model than the run's.
+
+The *reference losses* are those of fixed tokens under fixed pseudo-random weights. `init` stores them in the genesis.
+Unlike initial weights, which are often zero or tiny, these make every part of a model matter. Decision 081 has the
+reasons. Importing this module does not import torch.
+
+Shape letters: A is the number of parameters, S is `NUM_SEQUENCES` and L is `SEQ_LEN`.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from spikemesh.errors import SpikemeshError, require_extras
+from spikemesh.lm.family import Family, load_module
+from spikemesh.lm.registry import explain_errors, explain_other_code
+from spikemesh.lm.tokenizer import Tokens
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.swarm.crdt import Genesis
+
+if TYPE_CHECKING:
+    from spikemesh.lm.train.step import DeviceModel
+
+Floats = npt.NDArray[np.float32]
+
+NUM_SEQUENCES = 8
+SEQ_LEN = 16
+NUM_DISTINCT_TOKENS = 8
+"""A sequence repeats its tokens, so that a model's memory finds something."""
+
+TOLERANCE = 1e-3
+"""The difference of a token's loss that rounding to float32 explains, both in nats and relative to that loss."""
+DEVICE_TOLERANCE = 0.2
+"""The same for the mean loss on a GPU. In half precision, many neurons near their threshold fire differently."""
+
+
+def _draw_bytes(name: str, size: int) -> npt.NDArray[np.uint8]:
+    """A hash gives the same values everywhere. The generators of NumPy and torch may change between versions."""
+    return np.frombuffer(blake3(name.encode()).digest(size), np.uint8)
+
+
+def make_reference_weights(family: Family) -> Floats:
+    """Return weights [A] under which signals keep a size of about 1."""
+    theta = np.empty(family.num_parameters, np.float32)
+    start = 0
+    for tensor in family.tensors:
+        values = theta[start : start + tensor.num_coordinates]
+        start += tensor.num_coordinates
+        values[:] = _draw_bytes(tensor.name, len(values))
+        values /= 255
+        values -= 0.5
+        sides = [side for side in tensor.shape if side > 1]
+        if len(sides) < 2:  # Gains, thresholds and decays all make sense between 0.25 and 0.75.
+            values /= 2
+            values += 0.5
+        elif tensor.shape[0] == family.vocab_size:  # An embedding does not add up its inputs.
+            values *= 2
+        else:
+            values *= 6 / math.sqrt(sides[1])
+    return theta
+
+
+def make_reference_tokens(family: Family) -> Tokens:
+    """Return the sequences [S, L + 1]."""
+    choices = _draw_bytes("tokens", NUM_SEQUENCES * (SEQ_LEN + 1)) % NUM_DISTINCT_TOKENS
+    first_tokens = NUM_DISTINCT_TOKENS * np.arange(1, NUM_SEQUENCES + 1)
+    tokens: Tokens = (choices.reshape(NUM_SEQUENCES, -1) + first_tokens[:, None]) % family.vocab_size
+    return tokens
+
+
+def make_reference_model(family: Family, plan: DevicePlan | None = None) -> DeviceModel:
+    """Build a model with the reference weights, by default on the CPU in float32."""
+    from spikemesh.lm.train.step import DeviceModel
+
+    module = load_module(family, make_reference_weights(family))
+    return DeviceModel(family, module, plan or DevicePlan(micro_batch=NUM_SEQUENCES))
+
+
+def compute_reference_losses(family: Family, plan: DevicePlan | None = None) -> Floats:
+    """Return the loss [S, L] of each token in nats, as this machine's module for `family.shrink()` computes it."""
+    with explain_errors(family.name):
+        small = family.shrink()
+        return make_reference_model(small, plan).compute_nats(make_reference_tokens(small))
+
+
+def losses_agree(losses: npt.ArrayLike, expected: npt.ArrayLike) -> bool:
+    """Return whether two sets of losses agree in a whole sequence. Rounding may have flipped a spike in the others."""
+    if np.size(losses) != np.size(expected):
+        return False
+    is_close = np.isclose(np.ravel(losses), np.ravel(expected), rtol=TOLERANCE, atol=TOLERANCE)
+    return bool(is_close.reshape(NUM_SEQUENCES, -1).all(axis=1).any())
+
+
+def check_reference(family: Family, genesis: Genesis) -> None:
+    """Raise `ModelMismatch` unless this machine's module computes what that of the run's founder did."""
+    require_extras("train", what="computing this model")
+    if not losses_agree(compute_reference_losses(family), genesis.reference_losses):
+        raise explain_other_code(family.name, "it computes another reference loss")
+
+
+def check_device(family: Family, train: TrainConfig, plan: DevicePlan) -> None:
+    """Raise `SpikemeshError` if the plan uses a GPU that disagrees with the CPU. Call this in the training thread."""
+    if plan.device == "cpu":
+        return
+    family.check_device(train, plan)
+    loss = compute_reference_losses(family, plan).mean()
+    expected = compute_reference_losses(family).mean()
+    if not math.isclose(loss, expected, rel_tol=DEVICE_TOLERANCE):
+        raise SpikemeshError(
+            f"a test of the model gives the loss {loss:.3g} on {plan.device} in {plan.precision}, but {expected:.3g} "
+            "on the CPU, so training there could harm the run's model.",
+            hint="Try full precision (--precision fp32), or train on the CPU (--device cpu).",
+        )

@@ -1,0 +1,196 @@
+"""Find the code of a model family, and read a run's model from its genesis.
+
+A run only names its family. That name selects among the code that this machine's user has chosen: the built-in
+families, the files that they have passed with `--model`, and the entry points of their installed packages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import inspect
+import lzma
+import os
+import pkgutil
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from pathlib import Path
+from traceback import extract_tb
+
+import msgspec
+
+from spikemesh.errors import InvalidData, ModelMismatch, SpikemeshError, advise_upgrade
+from spikemesh.lm.family import Family
+from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.files import write_file_atomic
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.system.folders import get_config_folder
+
+ENTRY_POINT_GROUP = "spikemesh.families"
+DEFAULT_FAMILY = "spiking"
+BUILT_IN = {
+    "spiking": "spikemesh.models.spiking.family:SpikingFamily",
+    "transformers": "spikemesh.models.transformers.family:TransformersFamily",
+}
+NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,63}")
+
+FAMILIES_VARIABLE = "SPIKEMESH_FAMILIES"
+"""Replaces the folder in which the paths of the user's model files are remembered."""
+
+MAX_FILES_BYTES = 64 << 20
+
+ASK_ORGANIZER = (
+    "Ask the run's organizer for their installer, or for the model's file (spikemesh join --model FILE). That code "
+    "runs with your permissions, so take it only from somebody whom you trust."
+)
+
+
+def find_family(name: str) -> type[Family]:
+    """Return the family with this untrusted name. Raise `ModelMismatch` if this machine has no working code for it."""
+    if name in BUILT_IN:
+        built_in: type[Family] = pkgutil.resolve_name(BUILT_IN[name])
+        return built_in
+    if not NAME_PATTERN.fullmatch(name):  # The message leaves it out, because it could be a command to paste.
+        raise ModelMismatch("the model family has an invalid name.")
+    with contextlib.suppress(OSError, ValueError):
+        path = Path(os.fsdecode(_get_link(name).read_bytes()))
+        if path.is_file():
+            return load_family_file(path)
+
+    from importlib.metadata import entry_points  # This is slow to import.
+
+    for entry_point in entry_points(group=ENTRY_POINT_GROUP, name=name):
+        with explain_errors(name):
+            family = entry_point.load()
+        return _choose_family([family], name, source=f"the entry point {name!r}")
+    raise ModelMismatch(f"this machine has no code for the model family {name!r}.", hint=ASK_ORGANIZER)
+
+
+def load_family_file(path: Path) -> type[Family]:
+    """Run a Python file that the user has named, and return its family. Raise `ModelMismatch` unless it has one."""
+    from spikemesh.diloco.model_functions import ATTACHED  # This is slow to import.
+
+    if path.suffix != ".py" or not path.is_file():
+        raise ModelMismatch(f"there is no Python file at {path}.")
+    if not NAME_PATTERN.fullmatch(path.stem) or path.stem in (*BUILT_IN, ATTACHED):
+        raise ModelMismatch(
+            f"a model family is named after its file, and cannot be called {path.stem!r}.",
+            hint="Give the file a name like my_model.py.",
+        )
+    return _import_file(path.resolve(), path.stem)
+
+
+@lru_cache
+def _import_file(path: Path, name: str) -> type[Family]:
+    spec = importlib.util.spec_from_file_location(f"spikemesh_family_{name}", path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[spec.name] = module  # A config looks up its annotations there.
+    with explain_errors(name):
+        spec.loader.exec_module(module)
+    classes = [value for _, value in inspect.getmembers(module, inspect.isclass) if value.__module__ == spec.name]
+    return _choose_family(classes, name, source=str(path))
+
+
+def _choose_family(values: list[type], name: str, *, source: str) -> type[Family]:
+    subclasses = {value for value in values if inspect.isclass(value) and issubclass(value, Family)}
+    families = [family for family in subclasses if not inspect.isabstract(family)]
+    if len(families) != 1:
+        raise ModelMismatch(
+            f"{source} must define one subclass of spikemesh.Family with a method `build`, but has {len(families)}."
+        )
+    (family,) = families
+    family.name = name
+    return family
+
+
+def remember_family_file(path: Path) -> None:
+    """Make later commands of this user find the family in `path`.
+
+    This is not saved in the run's folder, because opening somebody else's folder must not run code.
+    """
+    link = _get_link(load_family_file(path).name)
+    with os_errors(f"creating a folder (set {FAMILIES_VARIABLE} to use another one)", link.parent):
+        link.parent.mkdir(parents=True, exist_ok=True)
+    write_file_atomic(link, os.fsencode(path.absolute()))
+
+
+def _get_link(name: str) -> Path:
+    folder = Path(os.environ.get(FAMILIES_VARIABLE) or get_config_folder() / "families")
+    return folder / f"path-of-{name}.txt"
+
+
+@contextlib.contextmanager
+def explain_errors(name: str) -> Iterator[None]:
+    """Report an exception in a family's code as a `ModelMismatch`, so that it is not taken for a bug in spikemesh."""
+    try:
+        yield
+    except SpikemeshError:
+        raise
+    except Exception as error:
+        frames = extract_tb(error.__traceback__)
+        own_frames = [frame for frame in frames if Path(frame.filename).stem == name]
+        frame = (own_frames or frames)[-1]
+        raise ModelMismatch(
+            f"the code of the model family {name!r} has failed in line {frame.lineno} of {frame.filename}: "
+            f"{type(error).__name__}: {error!s:.500}"
+        ) from error
+
+
+def explain_other_code(name: str, difference: str) -> ModelMismatch:
+    hint = f"Undo any edits to the model's code. {advise_upgrade()}" if name in BUILT_IN else ASK_ORGANIZER
+    return ModelMismatch(
+        f"this machine's code for the model family {name!r} differs from the run's: {difference}.",
+        hint=f"{hint} To train a changed model, create a new run.",
+    )
+
+
+def has_family(genesis: Genesis) -> bool:
+    """Return whether a run trains a language model, and not a model that its users `attach`."""
+    from spikemesh.diloco.model_functions import ATTACHED  # This is slow to import.
+
+    return genesis.architecture not in (ATTACHED, "")
+
+
+def read_family(genesis: Genesis) -> Family:
+    """Return a run's model. Before computing anything for other nodes with it, call `reference.check_reference`.
+
+    Raises:
+        ModelMismatch: If the run uses `attach`, or if the family's code is missing or has other shapes.
+        InvalidData: If the run's config or files are invalid.
+    """
+    from spikemesh.diloco.model_functions import refuse_attached_model
+
+    if not has_family(genesis):
+        refuse_attached_model()
+    family_class = find_family(genesis.architecture)
+    with explain_errors(family_class.name):
+        family = _make_family(family_class, family_class.Config.from_run(genesis.model), genesis.model_files)
+        if family.tensors != genesis.tensors:
+            raise explain_other_code(family.name, "its tensor layout does not match")
+    return family
+
+
+@lru_cache(1)
+def _make_family(family_class: type[Family], config: object, packed_files: bytes) -> Family:
+    """The parts of a node share one instance, and with it the tokenizer and the results of trials."""
+    return family_class(config, unpack_files(packed_files))
+
+
+def pack_files(files: Mapping[str, bytes]) -> bytes:
+    """Return the value of `Genesis.model_files`."""
+    return lzma.compress(msgspec.msgpack.encode(files)) if files else b""
+
+
+def unpack_files(data: bytes) -> dict[str, bytes]:
+    """Invert `pack_files`. Raise `InvalidData` if `data` is malformed or holds more than `MAX_FILES_BYTES`."""
+    if not data:
+        return {}
+    try:
+        # Files that exceed the limit are cut off, and so fail to decode.
+        decompressed = lzma.LZMADecompressor(memlimit=MAX_FILES_BYTES).decompress(data, MAX_FILES_BYTES)
+        return msgspec.msgpack.decode(decompressed, type=dict[str, bytes])
+    except (lzma.LZMAError, msgspec.MsgspecError, ValueError) as error:
+        raise InvalidData(f"the model's files are malformed or too large: {error!s:.200}") from error

@@ -1,0 +1,106 @@
+"""Call any torch module as a language model, and find out its shapes and its memory. `Family` uses these by default.
+
+Shape letters: B is the batch size, L the sequence length and V the vocabulary's size.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Protocol, Self
+
+import torch
+from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
+
+_FORWARD_LOCK = threading.RLock()
+"""A node trains, screens and scores separate modules in separate threads. But libraries share state between modules:
+`snntorch.utils.reset` clears the neurons of all of them."""
+
+
+class RecurrentState(Protocol):
+    """What a recurrent model carries from one sequence to the next, for a batch of texts."""
+
+    def reset_rows(self, rows: Tensor) -> Self:
+        """Return a copy in which the rows of the boolean mask [B] start a new text."""
+
+    def select_rows(self, rows: slice) -> Self: ...
+
+    def concat(self, states: Sequence[Self]) -> Self:
+        """Join the states of several batches. This inverts `select_rows`."""
+
+    def detach(self) -> Self: ...
+
+
+Forward = Callable[[Tensor, Any], tuple[Tensor, RecurrentState | None]]
+"""Maps tokens [B, L] and a state or None to logits [B, L, V] and the next state. Only a recurrent model has one."""
+
+
+@dataclass(frozen=True)
+class TensorState:
+    """A `RecurrentState` whose tensors have the batch as their first axis, and are zero at the start of a text."""
+
+    tensors: Sequence[Tensor]
+
+    def reset_rows(self, rows: Tensor) -> TensorState:
+        return TensorState([values.masked_fill(rows.view(-1, *[1] * (values.ndim - 1)), 0) for values in self.tensors])
+
+    def select_rows(self, rows: slice) -> TensorState:
+        return TensorState([values[rows] for values in self.tensors])
+
+    @staticmethod
+    def concat(states: Sequence[TensorState]) -> TensorState:
+        corresponding = zip(*(state.tensors for state in states), strict=True)
+        return TensorState([torch.cat(tensors) for tensors in corresponding])
+
+    def detach(self) -> TensorState:
+        return TensorState([values.detach() for values in self.tensors])
+
+
+def make_forward(module: nn.Module, *, is_recurrent: bool) -> Forward:
+    """Adapt a module that follows the conventions of `Family.build`."""
+
+    def forward(tokens: Tensor, state: TensorState | None) -> tuple[Tensor, TensorState | None]:
+        with _FORWARD_LOCK:
+            if not is_recurrent:
+                return module(tokens), None
+            logits, tensors = module(tokens, None if state is None else list(state.tensors))
+        return logits, TensorState(tensors)
+
+    return forward
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Create tensors on the CPU from this seed, and restore torch's random state afterward."""
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(seed)
+        yield
+
+
+def find_shapes(build: Callable[[], nn.Module]) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each parameter, if possible without allocating it."""
+    try:
+        with torch.device("meta"):
+            module = build()
+    except (RuntimeError, TypeError):  # The constructor reads a value, as those of snnTorch's neurons do.
+        module = build()
+    return {name: tuple(values.shape) for name, values in module.named_parameters()}
+
+
+def count_saved_bytes(module: nn.Module, forward: Forward, seq_len: int) -> int:
+    """Return the size of the activations that one sequence saves for the backward pass, without keeping them."""
+    # Unlike an address, a weak reference is not reused for another tensor.
+    identify: Callable[[torch.UntypedStorage], object] = StorageWeakRef
+    sizes = {identify(values.untyped_storage()): 0 for values in module.parameters()}
+
+    def count(values: Tensor) -> None:
+        if values.layout == torch.strided:
+            storage = values.untyped_storage()
+            sizes.setdefault(identify(storage), storage.nbytes())
+
+    with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, lambda saved: saved):
+        forward(torch.zeros(1, seq_len, dtype=torch.int64), None)
+    return sum(sizes.values())

@@ -1,0 +1,10 @@
+"""The built-in model families, and the commands that accept a model from any source.
+
+spiking: The default family, with its model files, its Triton kernels and the binding of its C runtime.
+transformers: Any causal language model of the Hugging Face library.
+
+model_functions: What a node needs from its model, even if it does not train.
+loading: Reads a model from a file or a run's folder.
+new_run, inheritance: Create a run from a family, from a trained model or from an earlier run.
+generation, evaluation: Sample text, and score a dataset.
+"""

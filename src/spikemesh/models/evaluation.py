@@ -1,0 +1,139 @@
+"""Score a model on a dataset or on its run's validation set. This is `spikemesh.evaluate` and `spikemesh eval`."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from spikemesh.errors import DataError
+from spikemesh.lm.data import DocumentStream
+from spikemesh.models.loading import find_source_run, read_model, read_model_and_run
+from spikemesh.models.spiking.inference import Runtime, score_documents
+from spikemesh.utils.files.hub import check_dataset_exists
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.units import nats_to_bits
+
+if TYPE_CHECKING:
+    from spikemesh.models.spiking.model import ModelWeights
+    from spikemesh.models.spiking.model.quantization import WeightFormat
+    from spikemesh.run.handle import Run
+
+MAX_NATS_PER_WORD = math.log(sys.float_info.max)
+"""Above this loss, the word perplexity would overflow a float."""
+
+
+class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
+    """A model's loss on a dataset. `spikemesh eval --json` prints the same fields.
+
+    Attributes:
+        bits_per_byte: The total cross-entropy of all tokens, divided by `num_bytes`. It compares between tokenizers.
+        word_perplexity: `2 ** (bits_per_byte * num_bytes / num_words)`. None if there are no words, or if the result
+            is too large for a float, as for a language that is written without spaces.
+        num_bytes: The number of bytes scored.
+        num_tokens: The number of tokens into which the model's tokenizer has cut these bytes.
+        num_words: The number of words, which are separated by ASCII whitespace.
+        num_documents: The number of documents scored.
+        skipped: The files in the dataset's folder that were not scored, with the reason for each.
+        digest: If a run's validation set was scored, the model's digest. A point of the run's validation curve that
+            has this digest has the same loss, unless the model was quantized.
+    """
+
+    bits_per_byte: float
+    word_perplexity: float | None
+    num_bytes: int
+    num_tokens: int
+    num_words: int
+    num_documents: int
+    skipped: Mapping[str, str]
+    digest: str | None = None
+
+
+def evaluate(
+    source: str | Path | Run,
+    data: str | Path | None = None,
+    *,
+    column: str = "text",
+    quantize: Literal["int8", "int4"] | None = None,
+    progress: Progress = SILENT,
+) -> Evaluation:
+    """Measure a model's loss on every byte of a dataset, without importing torch.
+
+    Nothing is held out or deduplicated, so pass text that the model was not trained on. The model's state is carried
+    through each document (a row of a table, or up to 1 MiB of a text file) and reset between documents.
+    A document's first token is predicted from the end-of-text token, and its end is not scored. The text need not fit
+    in memory.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file.
+        data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
+            validation split. None scores the validation set of the run `source`, exactly as its sealers do.
+        column: The column of a table that holds the text or the chat turns.
+        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None does not round them.
+        progress: Receives progress updates.
+
+    Raises:
+        DataError: If `data` contains no usable text, or if it is None and `source` has no validation set.
+        TicketError: If `source` is neither a file nor a run's folder.
+        InvalidData: If the file does not contain a spikemesh model.
+
+    Example:
+        >>> import pathlib, spikemesh
+        >>> _ = pathlib.Path("test.txt").write_text("to be or not to be")
+        >>> result = spikemesh.evaluate("runs/mine", "test.txt")
+        >>> result.num_bytes, result.num_words
+        (18, 6)
+    """
+    if quantize not in ("int8", "int4", None):
+        raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
+    check_dataset_exists(data)
+    path = Path(source) if isinstance(source, str | Path) else source.path
+    progress.begin(f"reading {path.name}", 0)
+    if data is None:
+        return _evaluate_run(path, quantize or "float", progress)
+    weights = read_model(path, quantize or "float")
+    documents = DocumentStream(data, column, progress)
+    return evaluate_weights(weights, documents, quantize or "float", progress)
+
+
+def evaluate_weights(
+    weights: ModelWeights, documents: DocumentStream, weight_format: WeightFormat = "float", progress: Progress = SILENT
+) -> Evaluation:
+    """Measure the loss of a model that is already loaded. See `evaluate`."""
+    runtime = Runtime(weights, weight_format=weight_format)
+    progress.begin("scoring", documents.num_bytes)
+    evaluation = _evaluate_documents(runtime, documents, progress)
+    return msgspec.structs.replace(evaluation, skipped=documents.skipped)
+
+
+def _evaluate_run(source: Path, weight_format: WeightFormat, progress: Progress) -> Evaluation:
+    """Score a run's folder or restore point on the run's validation set."""
+    folder = find_source_run(source)
+    if folder is None:
+        raise DataError(f"{source} is a model file, which has no validation set.", hint="Pass a dataset (--data).")
+    from spikemesh.lm.validation import load_validation_set  # This is slow to import.
+
+    documents = load_validation_set(folder.read_genesis(), folder)
+    weights, merged = read_model_and_run(source)
+    assert merged is not None
+    runtime = Runtime(weights, weight_format=weight_format)
+    progress.begin("scoring", sum(map(len, documents)))
+    return msgspec.structs.replace(_evaluate_documents(runtime, documents, progress), digest=merged.digest.hex())
+
+
+def _evaluate_documents(runtime: Runtime, documents: Iterable[bytes], progress: Progress) -> Evaluation:
+    score = score_documents(runtime, documents, progress)
+    nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf
+    return Evaluation(
+        bits_per_byte=nats_to_bits(score.total_nats / score.num_bytes),
+        word_perplexity=math.exp(nats_per_word) if nats_per_word < MAX_NATS_PER_WORD else None,
+        num_bytes=score.num_bytes,
+        num_tokens=score.num_tokens,
+        num_words=score.num_words,
+        num_documents=score.num_documents,
+        skipped={},
+    )

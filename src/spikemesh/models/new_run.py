@@ -1,0 +1,188 @@
+"""Create the run that a user has asked for. `spikemesh init` and `spikemesh.create` call `create_requested_run`.
+
+The model comes from one of three sources:
+
+- A family (`--model`), which supplies new or pretrained weights.
+- A model file or an earlier run (`--from`), which `inheritance.py` reads. It keeps its tokenizer.
+- An earlier run that was trained with `attach`, which is handed to `diloco`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
+from spikemesh.lm.create import TokenizerFit, check_new_model, count_sample_bytes, create_run, create_run_from_weights
+from spikemesh.lm.data import Corpus, TokenizedText
+from spikemesh.lm.data.listing import DEFAULT_COLUMN
+from spikemesh.lm.dataset_setup import (
+    choose_founder_options,
+    describe_corpus,
+    describe_tokens,
+    find_dataset_warnings,
+    make_run_dataset,
+)
+from spikemesh.lm.evaluator import make_eval_options
+from spikemesh.lm.presets import (
+    DEFAULT_PRESET,
+    PRESET_NAMES,
+    Preset,
+    load_preset,
+)
+from spikemesh.lm.registry import DEFAULT_FAMILY, NAME_PATTERN, find_family, load_family_file, remember_family_file
+from spikemesh.models.inheritance import PretrainedModel, inherit_dataset, inherit_options, load_inherited_corpus
+from spikemesh.models.loading import find_source_run
+from spikemesh.notices import Notice
+from spikemesh.run.folder import RunFolder
+from spikemesh.utils.progress import SILENT, Progress
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRequest:
+    """The arguments of `spikemesh.create`, which documents them. The caller has parsed and checked each one."""
+
+    name: str
+    model: str | None = None
+    init_from: Path | None
+    data: str | None
+    column: str | None
+    eval_data: str | None
+    preset: str | Path | None
+    overrides: Mapping[str, object]
+    seed: int
+    buckets: Sequence[str]
+    relay: str | None
+    public: bool
+
+
+class Inheritance(NamedTuple):
+    """The node's options and the preset with which a run continues from a trained model."""
+
+    options: Mapping[str, object]
+    preset: str | Path | None
+
+
+def choose_model(model: str | None, preset: str | Path | None, overrides: Mapping[str, object]) -> Preset:
+    """Resolve the options `--model`, `--preset` and `--set`. This writes nothing.
+
+    Args:
+        model: The name of an installed family, or the path of a Python file. None is the spiking model.
+
+    Raises:
+        ValueError: If the preset or an override is invalid.
+        ModelMismatch: If there is no such family.
+    """
+    if model is None or model == DEFAULT_FAMILY:
+        return load_preset(preset or DEFAULT_PRESET, overrides)
+    if preset in PRESET_NAMES:
+        raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
+    family_class = find_family(model) if NAME_PATTERN.fullmatch(model) else load_family_file(Path(model))
+    return load_preset(preset, overrides, family_class)
+
+
+def create_requested_run(
+    folder: RunFolder,
+    request: RunRequest,
+    *,
+    progress: Progress = SILENT,
+    on_notice: Callable[[Notice], None] = lambda _: None,
+    on_tokenizer: Callable[[TokenizerFit], None] = lambda _: None,
+) -> Inheritance | None:
+    """Create a run from new weights, from a trained model or from an attached run. The quick checks come first.
+
+    Args:
+        on_notice: Receives what was found in the dataset, and how a trained model's tokenizer suits it.
+        on_tokenizer: Receives the figures of the tokenizer, if the run starts from new weights.
+
+    Returns:
+        What the run has inherited, if it continues from a trained model.
+    """
+    source = request.init_from
+    if source is not None:
+        if request.model is not None:
+            raise ValueError(f"a run that continues {source} keeps its model, so pass only one of --from and --model")
+        find_source_run(source)
+    folder.require_new()
+    network: dict[str, object] = {"bucket": request.buckets}
+    if request.relay is not None:
+        network["relay"] = request.relay
+    if source is None:
+        fit = _create_from_scratch(folder, request, network, progress, on_notice)
+        on_tokenizer(fit)
+        return None
+    if is_attached_source(source):
+        if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
+            raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
+        if request.public:
+            raise ValueError(f"{source} is trained with `attach`, which works only in private runs")
+        continue_attached_run(folder, source, name=request.name, node_options=network)
+        return None
+    model = PretrainedModel.read(source, request.preset, request.overrides)
+    options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
+    column = str(options.get("column", DEFAULT_COLUMN))
+    corpus = None
+    if request.data is not None:
+        corpus = Corpus.load(request.data, column=column, progress=progress)
+        options |= _examine_dataset(request.data, corpus, on_notice)
+    elif "data" in options:
+        corpus = load_inherited_corpus(source, str(options["data"]), column, progress)
+        on_notice(describe_corpus(corpus))
+    dataset = inherit_dataset(source) if request.data is None else None
+    if corpus is not None:
+        on_notice(describe_tokens(TokenizedText(corpus.train_text, model.configs.family.tokenizer)))
+        dataset = dataset or make_run_dataset(corpus, num_parameters=model.configs.family.num_parameters)
+    create_run_from_weights(
+        folder,
+        model.configs,
+        model.tensors,
+        name=request.name,
+        dataset=dataset,
+        node_options=options | network,
+        public=request.public,
+        progress=progress,
+    )
+    return Inheritance(options, model.preset)
+
+
+def _examine_dataset(location: str, corpus: Corpus, on_notice: Callable[[Notice], None]) -> dict[str, object]:
+    """Report on the dataset that the user has named, and return the options with which the founder's node reads it."""
+    on_notice(describe_corpus(corpus))
+    options = choose_founder_options(location, corpus.listing)
+    for warning in find_dataset_warnings(corpus.listing, options):
+        on_notice(warning)
+    return options
+
+
+def _create_from_scratch(
+    folder: RunFolder,
+    request: RunRequest,
+    network: Mapping[str, object],
+    progress: Progress,
+    on_notice: Callable[[Notice], None],
+) -> TokenizerFit:
+    column = request.column or DEFAULT_COLUMN
+    configs = choose_model(request.model, request.preset, request.overrides)
+    check_new_model(folder, configs, public=request.public)
+    options = {**make_eval_options(request.eval_data, column), **network}
+    corpus = None
+    if request.data is not None:
+        corpus = Corpus.load(
+            request.data, column=column, min_bytes=count_sample_bytes(configs.family), progress=progress
+        )
+        options |= _examine_dataset(request.data, corpus, on_notice)
+    fit = create_run(
+        folder,
+        data=corpus,
+        name=request.name,
+        preset=configs,
+        seed=request.seed,
+        node_options=options,
+        public=request.public,
+        progress=progress,
+    )
+    if request.model is not None and request.model.endswith(".py"):
+        remember_family_file(Path(request.model))
+    return fit

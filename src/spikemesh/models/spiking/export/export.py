@@ -1,0 +1,197 @@
+"""Write a Hugging Face model folder. This is `spikemesh.export_hf` and `spikemesh export --format hf`.
+
+The folder must load without spikemesh, so it gets a copy of the source file `modeling_spikemesh.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import CheckpointError
+from spikemesh.lm.data import DocumentStream
+from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME, describe_tokenizer
+from spikemesh.models.evaluation import Evaluation, evaluate_weights
+from spikemesh.models.generation import DEFAULT_TEMPERATURE
+from spikemesh.models.loading import find_source_run, read_model_and_run
+from spikemesh.models.spiking.export.card import Measurement, render_card
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role
+from spikemesh.swarm.codec import iter_tensor_file_parts
+from spikemesh.utils.files.atomic import Data, write_folder_atomic
+from spikemesh.utils.files.capacity import check_space
+from spikemesh.utils.files.hub import check_dataset_exists, format_location, is_hub_dataset
+from spikemesh.utils.files.os_errors import check_writable, os_errors
+from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
+from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system.paths import is_same_file
+
+if TYPE_CHECKING:
+    from spikemesh.run.handle import Run
+
+MODULE = "modeling_spikemesh"
+FILE_NAMES = frozenset(
+    {
+        "README.md",
+        "config.json",
+        "generation_config.json",
+        "model.safetensors",
+        f"{MODULE}.py",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    }
+)
+CONFIG_FIELDS = (
+    *("vocab_size", "d_model", "d_embedding", "d_ff", "num_layers", "num_groups", "conv_size"),
+    *("max_event", "gate", "norm", "fast_weight_heads", "copy_length"),
+    "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse models that connect different neurons.
+)
+"""The attributes of `ModelConfig` that go into `config.json`."""
+SPECIAL_ROLES = ("bos", "eos", "pad")
+"""The end-of-text token has all of these roles."""
+TOKEN_IDS = {f"{role}_token_id": END_OF_TEXT for role in SPECIAL_ROLES}
+
+
+def export_hf(
+    source: str | Path | Run,
+    out: str | Path,
+    *,
+    data: str | Path | None = None,
+    column: str = "text",
+    force: bool = False,
+    progress: Progress = SILENT,
+) -> Evaluation | None:
+    """Export a model as a folder that Hugging Face transformers loads with `trust_remote_code=True`.
+
+    The folder holds the config, the float32 weights, the model's code, the tokenizer and a model card. Loading it
+    needs only torch and transformers. It appears complete or not at all.
+
+    Args:
+        source: A `Run`, a run's folder, or a model file. For a run, the card lists its data, digest and workers.
+        out: The folder to create.
+        data: A dataset on which to measure the loss for the model card, as `evaluate` does.
+        column: The column of a table that holds the text or the chat turns.
+        force: Replace an earlier export at `out`. A folder with any other files is never replaced.
+        progress: Receives progress updates.
+
+    Returns:
+        The loss on `data`, or None without `data`.
+
+    Raises:
+        CheckpointError: If `out` is in the way.
+        DataError: If `data` contains no usable text.
+        InvalidData: If the file does not contain a spikemesh model.
+        ModelMismatch: If the run trains a model through `attach`.
+        StoreError: If the folder cannot be written.
+        TicketError: If `source` is neither a file nor a run's folder.
+
+    Example:
+        >>> import spikemesh
+        >>> spikemesh.export_hf("runs/mine", "my-model")
+    """
+    path = Path(source) if isinstance(source, str | Path) else source.path
+    out = Path(out)
+    find_source_run(path)
+    check_dataset_exists(data)
+    _check_destination(out, force=force)
+    check_writable(out)
+    progress.begin(f"reading {path.name}", 0)
+    weights, run = read_model_and_run(path)
+    weights = weights.quantize("float")
+    measurement = None
+    if data is not None:
+        evaluation = evaluate_weights(weights, DocumentStream(data, column, progress), progress=progress)
+        # The card is for publishing, so it does not show local folders.
+        name = format_location(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name
+        measurement = Measurement(name, evaluation)
+    progress.begin(f"writing {out.name}", 0)
+    tensors = _convert_tensors(weights)
+    files: dict[str, Data] = {
+        "README.md": render_card(weights, run, measurement).encode(),
+        "config.json": _encode_json(_build_config(weights.config)),
+        "generation_config.json": _encode_json(_build_generation_config(weights.config)),
+        "model.safetensors": iter_tensor_file_parts(tensors, {"format": "pt"}),
+        f"{MODULE}.py": Path(__file__).with_name(f"{MODULE}.py").read_bytes(),
+        "tokenizer.json": _encode_json(describe_tokenizer(weights.config.tokenizer)),
+        "tokenizer_config.json": _encode_json(_build_tokenizer_config()),
+    }
+    _check_destination(out, force=force)  # Again, because scoring can take hours.
+    with os_errors("writing", out):
+        check_space(out.parent, sum(array.nbytes for array in tensors.values()))
+    write_folder_atomic(out.resolve(), files)
+    return None if measurement is None else measurement.evaluation
+
+
+def _check_destination(out: Path, *, force: bool) -> None:
+    if not out.parent.is_dir():
+        raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
+    if out.is_file() or out.suffix == ".safetensors":
+        raise CheckpointError(f"a Hugging Face model is a folder, but {out} names a file. Choose another name.")
+    if is_same_file(out, Path.cwd()):
+        raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
+    with os_errors("reading", out):
+        names = {entry.name for entry in out.iterdir()} if out.exists() else set()
+    # A file such as README.md may be replaced only if it belongs to an earlier export, which has the model's code.
+    is_export = f"{MODULE}.py" in names
+    others = names - FILE_NAMES if is_export else names
+    if others:
+        raise CheckpointError(f"{out} contains {min(others)}, which is not from an export. Choose another name.")
+    if names and not force:
+        raise CheckpointError(f"{out} already exists.", hint="Choose another name, or replace it (--force).")
+
+
+def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
+    """Return the parameters, the hash of the tokenizer, and the shuffles.
+
+    A *shuffle* is the fixed permutation of a block-sparse matrix's inputs. spikemesh derives the shuffles from a seed.
+    Storing them spares the exported code that step.
+    """
+    layout = weights.config.layout
+    tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}
+    for matrix in layout.matrices.values():
+        if matrix.role is not Role.HEAD:
+            tensors[f"{matrix.source}_shuffle"] = layout.get_permutation(matrix)
+    tensors[TOKENIZER_HASH_NAME] = np.array(weights.config.tokenizer.hash, np.int64)
+    return tensors
+
+
+def _build_config(config: ModelConfig) -> dict[str, Any]:
+    """Return the fields of `SpikemeshConfig`."""
+    return {
+        "model_type": "spikemesh",
+        "architectures": ["SpikemeshForCausalLM"],
+        "auto_map": {
+            "AutoConfig": f"{MODULE}.SpikemeshConfig",
+            "AutoModelForCausalLM": f"{MODULE}.SpikemeshForCausalLM",
+        },
+        "dtype": "float32",
+        **TOKEN_IDS,
+        **{name: getattr(config, name) for name in CONFIG_FIELDS},
+    }
+
+
+def _build_generation_config(config: ModelConfig) -> dict[str, Any]:
+    """Return the sampling defaults of `spikemesh generate`."""
+    values: dict[str, Any] = {**TOKEN_IDS, "do_sample": True, "temperature": DEFAULT_TEMPERATURE, "top_k": 0}
+    if unused_ids := range(len(config.tokenizer), config.vocab_size):
+        values["suppress_tokens"] = list(unused_ids)
+    return values
+
+
+def _build_tokenizer_config() -> dict[str, Any]:
+    return {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        **{f"{role}_token": END_OF_TEXT_NAME for role in SPECIAL_ROLES},
+        "split_special_tokens": True,  # As in training, a text that contains the token's name is ordinary text.
+        "clean_up_tokenization_spaces": False,
+        "model_input_names": ["input_ids", "attention_mask"],
+        "padding_side": "left",
+    }
+
+
+def _encode_json(value: object) -> bytes:
+    return json.dumps(value, indent=2).encode() + b"\n"

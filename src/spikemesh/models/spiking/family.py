@@ -1,0 +1,166 @@
+"""The spiking model as a `Family`. Importing this module does not import torch.
+
+The largest presets take minutes and gigabytes to build, so their shapes and their memory are computed from the config.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, ClassVar, Self
+
+from spikemesh.errors import InsufficientMemory
+from spikemesh.lm.family import Family
+from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
+from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
+from spikemesh.models.spiking import memory
+from spikemesh.models.spiking.model.config import ModelConfig
+from spikemesh.models.spiking.model.layout import EMBEDDING, Role
+from spikemesh.notices import Code, Notice
+from spikemesh.utils.coordinates import TensorSpec
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from spikemesh.lm.data import TokenizedText
+    from spikemesh.lm.train.modules import Forward
+    from spikemesh.models.spiking.model import SpikingLM
+    from spikemesh.models.spiking.model.weights import Floats
+
+MIN_SPIKE_RATE = 0.01
+"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
+
+
+class SpikingFamily(Family):
+    """Residual blocks of LIF neurons. `model/config.py` has the equations, and `model/blocks.py` defines them."""
+
+    name = "spiking"
+    Config = ModelConfig
+    config: ModelConfig
+    # The presets have been tuned from the defaults of `TrainConfig`.
+    defaults: ClassVar[Mapping[str, object]] = {
+        "train.learning_rate": TrainConfig().learning_rate,
+        "train.embedding_lr_mult": TrainConfig().embedding_lr_mult,
+    }
+    is_recurrent = True
+    has_checkpointing = True
+
+    def build(self) -> SpikingLM:
+        from spikemesh.models.spiking.model import SpikingLM
+
+        return SpikingLM(self.config)
+
+    def iter_initial_tensors(self, text: TokenizedText, *, seq_len: int, seed: int) -> Iterator[tuple[str, Floats]]:
+        """Yield random weights, and thresholds at which the neurons fire at the config's rates on the text."""
+        from spikemesh.lm.data import take_spaced_sequences
+        from spikemesh.models.spiking.model import iter_initial_tensors
+
+        seq_len = min(seq_len, memory.get_max_calibration_length(self.config))
+        sample = take_spaced_sequences(text, num_sequences=memory.CALIBRATION_SEQUENCES, seq_len=seq_len)
+        return iter_initial_tensors(self.config, sample, seed=seed)
+
+    def get_param_group(self, tensor: TensorSpec, train: TrainConfig) -> ParamGroup:
+        """Only matrices decay and allow Muon. The output head is one."""
+        if tensor.name == EMBEDDING:
+            return ParamGroup(train.embedding_lr_mult, 0.0)
+        matrix = self.config.layout.matrices.get(tensor.name)
+        if matrix is None:
+            return ParamGroup(1.0, 0.0)
+        multiplier = train.head_lr_mult if matrix.role is Role.HEAD else 1.0
+        if matrix.role is Role.OUT:  # Every layer adds to the residual stream, so their changes add up.
+            multiplier /= self.config.num_layers**train.depth_lr_exponent
+        if train.lr_base_fan_in:  # As in muP, a wider layer needs smaller steps for the same change in its output.
+            multiplier *= train.lr_base_fan_in / matrix.fan_in
+        return ParamGroup(multiplier, train.weight_decay, allows_muon=True, is_head=matrix.role is Role.HEAD)
+
+    @contextmanager
+    def measure(self, module: nn.Module) -> Iterator[dict[str, float]]:
+        from spikemesh.models.spiking.model import SpikeMeter
+
+        metrics: dict[str, float] = {}
+        with SpikeMeter(module) as meter:
+            yield metrics
+        metrics["spike_rate"] = meter.mean_rate
+
+    def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
+        rate = metrics.get("spike_rate")
+        if rate is not None and rate < MIN_SPIKE_RATE:
+            yield Notice.warning(
+                Code.NEURONS_SILENT,
+                f"the neurons have almost stopped firing (rate {rate:.4f}), so they cannot learn",
+                hint="Continue at a lower train.learning_rate in a new run with "
+                "`spikemesh init NEW_FOLDER --from FOLDER`.",
+                spike_rate=rate,
+            )
+
+    @cached_property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        return self.config.layout.tensor_specs()
+
+    @property
+    def num_weights(self) -> int:
+        return self.config.layout.num_weights
+
+    def shrink(self) -> Self:
+        config = self.config
+        small = config.replace(
+            vocab_size=BYTE_VOCAB_SIZE,
+            merges="",
+            d_model=64,
+            d_ff=128,
+            num_layers=min(config.num_layers, 2),
+            fast_weight_heads=min(config.fast_weight_heads, 2),
+            embedding_divisor=min(config.embedding_divisor, 2),
+        )
+        return type(self)(small)
+
+    def prepare(self, module: Any, plan: DevicePlan) -> Forward:
+        from spikemesh.lm.train.step import DTYPES
+        from spikemesh.models.spiking.model import FusedModel
+
+        module.activation_checkpointing = plan.checkpointing
+        forward: Forward = FusedModel(module, DTYPES[plan.precision]) if plan.fused else module
+        return forward
+
+    def estimate_pass_bytes(self, train: TrainConfig, plan: DevicePlan) -> int:
+        return memory.estimate_pass_bytes(self.config, train, plan)
+
+    def estimate_carried_bytes(self, train: TrainConfig) -> int:
+        return memory.count_carried_state_bytes(self.config, train)
+
+    def estimate_init_bytes(self, train: TrainConfig) -> int:
+        return memory.estimate_init_bytes(self.config, train.seq_len)
+
+    def can_fuse(self, device: str, precision: str) -> bool:
+        return self._find_fused_problem(device, precision) is None
+
+    def find_gpu_problem(self, precision: str) -> Notice | None:
+        from spikemesh.lm.train.gpu_advice import explain_plain_step
+        from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS
+
+        if self.config.conv_size > MAX_TAPS:  # No machine can fuse this model.
+            return None
+        problem = self._find_fused_problem("cuda", precision)
+        return None if problem is None else explain_plain_step(problem)
+
+    def _find_fused_problem(self, device: str, precision: str) -> str | None:
+        import torch
+
+        from spikemesh.lm.train.step import DTYPES
+        from spikemesh.models.spiking.model.fused_check import find_fused_problem
+
+        try:
+            return find_fused_problem(self.config, torch.device(device), DTYPES[precision])
+        except torch.OutOfMemoryError as error:
+            problem = "the GPU has no free memory, not even for testing its kernels."
+            hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
+            raise InsufficientMemory(problem, hint=hint) from error
+
+    def make_speed_test(self) -> Self:
+        return type(self)(self.config.replace(num_layers=1, vocab_size=BYTE_VOCAB_SIZE, merges=""))
+
+    def check_device(self, train: TrainConfig, plan: DevicePlan) -> None:
+        from spikemesh.models.spiking.agreement import compare_with_cpu
+
+        compare_with_cpu(self, train, plan).require_close(plan.device)

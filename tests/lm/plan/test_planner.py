@@ -1,0 +1,293 @@
+"""Tests that plans follow from the protocol's rules, and of `spikemesh plan`."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from benchmarks.common.report import RESULTS
+from benchmarks.model.support.gpu_counter import extrapolate_costs
+from benchmarks.model.support.gpu_speed import plan_for_t4
+from benchmarks.model.support.kernel_counts import estimate_step
+from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
+from spikemesh.lm.data.listing import DataFile, Listing, Web
+from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.sealer import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
+from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
+from spikemesh.lm.presets import load_preset
+from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
+from spikemesh.run.config.parsing import parse_tokens
+from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
+from spikemesh.swarm.roles.sealer import SEAL_DELTAS
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+
+def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
+    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, **changes})
+    return plan_run(load_preset(preset, overrides), scenario)
+
+
+def read_results(name: str) -> dict[str, float]:
+    return {line["name"]: line["value"] for line in json.loads((RESULTS / f"{name}.json").read_text())["results"]}
+
+
+def test_every_node_downloads_every_other_update() -> None:
+    result = plan()
+    assert result.traffic_bytes == pytest.approx(199 * result.size.update_bytes * (1 + PROTOCOL_OVERHEAD))
+    assert result.timing.busy_s["network"] == pytest.approx(8 * result.traffic_bytes / 50e6)
+    assert plan(num_workers=1).traffic_bytes == 0
+
+
+@pytest.mark.parametrize(("resource", "mbit"), [("network", 50), ("merging", 10_000)])
+def test_the_bottleneck_changes_at_the_saturation_point(resource: str, mbit: float) -> None:
+    limit = plan(mbit=mbit).timing.max_workers[resource]
+    assert [plan(mbit=mbit, num_workers=count).timing.bottleneck for count in (limit, limit + 1)] == [
+        "training",
+        resource,
+    ]
+
+
+def test_more_workers_spend_the_budget_sooner_only_until_saturation() -> None:
+    small, double, saturated, huge = (plan(num_workers=count) for count in (50, 100, 2000, 4000))
+    assert double.timing.duration_s == pytest.approx(small.timing.duration_s / 2, rel=0.01)
+    assert huge.timing.duration_s == pytest.approx(saturated.timing.duration_s, rel=0.05)
+    assert (
+        8 * small.join_bytes / 50e6 < small.timing.join_s < double.timing.join_s < saturated.timing.join_s == math.inf
+    )
+
+
+def test_the_budget_sets_the_duration_and_longer_tokens_need_more_data() -> None:
+    options = {"tokens_per_s": 1000, "num_workers": 1, "dataset": estimate_plain_dataset(10**12)}
+    short, long = (plan("1b", {"train.budget_tokens": 10**10}, bytes_per_token=size, **options) for size in (1, 4))
+    assert short.timing.duration_s == long.timing.duration_s == pytest.approx(10**10 / 1000, rel=0.01)
+    assert long.text_bytes == 4 * short.text_bytes == 4 * 10**10
+    assert long.data_traffic_bytes == pytest.approx(4 * short.data_traffic_bytes)
+    assert long.timing.bytes_per_s == pytest.approx(long.text_bytes / long.timing.duration_s, rel=0.001)
+
+
+def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None:
+    without = plan()
+    result = plan(dataset=estimate_plain_dataset(10**12, compression=2))
+    timing = result.timing
+    days = timing.duration_s / 86_400
+    assert timing.upload_bytes_per_day == without.timing.upload_bytes_per_day == without.timing.download_bytes_per_day
+    assert timing.upload_bytes_per_day == pytest.approx(result.traffic_bytes * 86_400 / timing.round_s)
+    downloaded_bytes = 200 * days * (timing.download_bytes_per_day - timing.upload_bytes_per_day)
+    assert downloaded_bytes == pytest.approx(result.text_bytes / 2 / 0.95 * (1 + PROTOCOL_OVERHEAD), rel=0.001)
+    assert 0 < result.disk_bytes - without.disk_bytes <= 2e9
+    assert result.follower_disk_bytes == without.follower_disk_bytes
+
+
+def test_large_gzip_files_are_downloaded_repeatedly_and_small_datasets_once() -> None:
+    gzip = estimate_dataset(Listing(origin=Web(), column="", train=(DataFile("a.jsonl.gz", 320 * 10**6),)))
+    assert gzip.estimate_download_bytes(2 * gzip.train_bytes) == 2 * 3 * gzip.file_bytes
+    small = estimate_plain_dataset(10**8)
+    assert small.estimate_download_bytes(5 * small.train_bytes) == small.cache_bytes == 10**8
+
+
+@pytest.mark.parametrize(("num_workers", "epochs"), [(200, 0.1), (200, 1), (1, 0.9), (1, 2.5), (3, 1.5), (3, 7.5)])
+def test_the_text_that_is_read_twice_matches_a_simulation(num_workers: int, epochs: float) -> None:
+    num_pieces = 30_000
+    rng = np.random.default_rng(0)
+    reads = []
+    for _ in range(num_workers):
+        num_left = round(epochs * num_pieces / num_workers)
+        while num_left:  # Each epoch of a worker has a new order.
+            reads.append(rng.choice(num_pieces, min(num_left, num_pieces), replace=False))
+            num_left -= len(reads[-1])
+    read = np.concatenate(reads)
+    dataset = estimate_plain_dataset(10**9)
+    expected = dataset.estimate_repeated_fraction(epochs * dataset.train_bytes, num_workers)
+    assert expected == pytest.approx(1 - len(np.unique(read)) / len(read), abs=0.01)
+
+
+def test_the_assumed_size_of_a_token_grows_with_the_vocabulary() -> None:
+    plans = [plan("tiny", {"model.vocab_size": size}) for size in (257, 500, 1024, 10_000, 65_536)]
+    sizes = [result.text_bytes / result.num_tokens for result in plans]
+    assert sizes[0] == 1 and sizes == sorted(set(sizes)) and sizes[-1] < 5
+
+
+def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
+    result = plan()
+    bytes_per_s = 200 * result.size.update_bytes / result.timing.round_s
+    spare_bytes = (MIN_BUDGET_DELTAS - SEAL_DELTAS - 1) * max_delta_bytes(result.size.num_parameters)
+    assert result.timing.sealers_away_s == pytest.approx(spare_bytes / bytes_per_s)
+    assert plan(keep_gb=30).timing.sealers_away_s - plan(keep_gb=20).timing.sealers_away_s == pytest.approx(
+        10e9 / bytes_per_s
+    )
+
+
+def estimate_t4_speed(preset: str) -> float:
+    config, train_config, _ = load_preset(preset)
+    estimates = estimate_step(extrapolate_costs(config, train_config, plan_for_t4(config, train_config)))
+    return train_config.batch_size * train_config.seq_len / sum(estimate.time_s for estimate in estimates.values())
+
+
+@pytest.mark.parametrize("preset", ["1b", pytest.param("1b-deep", marks=pytest.mark.long), "10b"])
+def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
+    """On a slow connection, they still suit 100."""
+    speed = estimate_t4_speed(preset) if preset == "1b-deep" else None  # The planner has the speeds of the others.
+    assert plan(preset, mbit=20, tokens_per_s=speed).timing.max_workers["network"] > 100
+    assert plan(preset, mbit=40, tokens_per_s=speed).timing.bottleneck == "training"
+    assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20, tokens_per_s=speed).timing.bottleneck == "network"
+
+
+@pytest.mark.parametrize(
+    "overrides", [{"train.inner_steps": 7}, {"train.learning_rate": 1}, {"outer.topk_fraction": 1}]
+)
+def test_the_estimated_speed_survives_options_that_do_not_change_a_step(overrides: Mapping[str, object]) -> None:
+    assert plan("1b", overrides).inputs[0] == plan("1b").inputs[0] != plan("10b").inputs[0]
+
+
+@pytest.mark.parametrize(
+    ("preset", "overrides"), [("nano", {}), ("1b", {"model.num_layers": 9}), ("1b", {"train.batch_size": 4})]
+)
+def test_an_unknown_speed_is_not_guessed(preset: str, overrides: Mapping[str, object]) -> None:
+    unknown = plan(preset, overrides)
+    measured = plan(preset, overrides, tokens_per_s=1000)
+    assert unknown.timing is None and measured.timing is not None
+    assert (unknown.disk_bytes, unknown.join_bytes) == (measured.disk_bytes, measured.join_bytes)
+
+
+def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
+    command = "plan", "--preset", "10b", "--workers", "5000", "--tokens", "20B", "--data-gb", "100"
+    code, out, _ = run(*command)
+    words = " ".join(out.split())
+    assert code == 0 and "bottleneck network" in words and "never catches up" in words
+    assert "training speed estimated" in words
+    assert "raise train.inner_steps" in words
+
+    result = json.loads(run(*command, "--set", "train.inner_steps=4096", "--tokens-per-s", "900", "--json")[1])
+    assert result["timing"]["bottleneck"] == "training" and result["num_rounds"] == 1
+    assert (result["inputs"][0]["value"], result["inputs"][0]["origin"]) == (900, "measured")
+    result = json.loads(run(*command, "--bytes-per-token", "2", "--json")[1])
+    assert result["text_bytes"] == 2 * result["num_tokens"] == 40e9
+    assert run(*command, "--data", ".")[0] == run("plan", "--compression", "2")[0] == 2
+    assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
+
+
+def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
+    few = plan(is_public=True, num_workers=3, num_sealers=3)
+    huge = plan(is_public=True, num_workers=2000, num_sealers=32)
+    assert huge.timing.download_bytes_per_day == pytest.approx(few.timing.download_bytes_per_day)
+    assert huge.timing.upload_bytes_per_day == huge.timing.download_bytes_per_day
+    assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf
+
+
+def test_a_guests_round_is_set_by_time() -> None:
+    options = {"is_public": True, "num_sealers": 3}
+    default = plan(tokens_per_s=2000, **options)
+    fast = plan(tokens_per_s=8000, **options)
+    assert default.timing.round_s == fast.timing.round_s == compute_default_round_s(default.size.num_parameters, 3)
+    assert fast.round_tokens == pytest.approx(4 * default.round_tokens)
+    assert plan("10b", {"train.inner_steps": 7}, tokens_per_s=2000, **options).timing == default.timing
+
+    longer = plan("10b", {"outer.round_s": 2 * default.timing.round_s}, tokens_per_s=2000, **options)
+    assert longer.num_rounds == pytest.approx(default.num_rounds / 2, abs=1)
+    assert longer.timing.download_bytes_per_day == pytest.approx(default.timing.download_bytes_per_day / 2)
+
+    stretched = plan("10b", {"outer.round_s": 10}, **options)
+    assert stretched.sealers.is_stretched and not default.sealers.is_stretched
+    assert stretched.sealers.time_share == CLOSING_SHARE and stretched.timing.round_s > 10
+
+
+def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
+    capped = plan("10b", {"train.budget_tokens": 4_000_000 * MIN_UPDATES_PER_BUDGET}, is_public=True, tokens_per_s=9000)
+    assert capped.is_capped and capped.round_tokens == 4_000_000
+    assert not plan(is_public=True).is_capped
+
+
+@pytest.mark.parametrize("num_workers", [8, 200])
+@pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3")])
+def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:  # noqa: F811
+    def print_plan(workers: object, tokens: object, *more: str) -> str:
+        return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
+
+    budget = num_workers * 250_000_000
+    warning = re.search(r"wasted.* to about (\S+) tokens.* at most (\d+) workers", print_plan(num_workers, budget))
+    needed_tokens = parse_tokens(warning[1])
+    useful_workers = int(warning[2])
+    assert "wasted" not in print_plan(num_workers, round(1.01 * needed_tokens))
+    assert "wasted" in print_plan(num_workers, round(0.98 * needed_tokens))
+    assert "wasted" not in print_plan(useful_workers, budget)
+    assert "wasted" in print_plan(useful_workers + 1, budget)
+    assert "wasted" not in print_plan(1, 10_000_000)
+
+
+def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
+    for quoted in MEASURED_SPEEDUPS:
+        part = {20: "short", 240: quoted.model}[quoted.num_rounds]
+        measured = read_results(f"speedup.{part}")[f"{quoted.worker}s{quoted.num_workers}.speedup"]
+        assert quoted.speedup == round(measured, 1), quoted
+    assert LATE_SPEEDUP.speedup == round(read_results("speedup.short.late")["guests64_late.speedup"], 1)
+
+
+def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
+    assert count_needed_sealers(load_preset("nano"), num_guests=3, tokens_per_s=700, mbit=50) == 1
+
+
+@pytest.mark.parametrize(("num_guests", "sealer_mbit"), [(200, 50), (200, 10), (600, 1000)])
+def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_mbit: float) -> None:
+    options = {"is_public": True, "num_workers": num_guests, "sealer_mbit": sealer_mbit}
+    needed = plan(**options)
+    fewer = plan(num_sealers=needed.num_needed_sealers - 1, **options)
+    assert needed.sealers.keeps_up and not fewer.sealers.keeps_up
+    more = plan(num_sealers=needed.num_needed_sealers + 1, **options)
+    assert more.sealers.keeps_up
+
+
+def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
+    measured = read_results("public_run.traffic") | read_results("public_run.sealer")
+    result = plan(is_public=True, num_sealers=3, dataset=estimate_plain_dataset(10**12))
+    assert result.update_bytes / 1e6 == pytest.approx(measured["traffic.update"], rel=0.02)
+    assert result.sealers.pool_bytes / 1e6 == pytest.approx(measured["traffic.pool"], rel=0.02)
+    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["traffic.download"], rel=0.02)
+    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["traffic.upload"], rel=0.02)
+    for bytes_per_s in (result.sealers.download_bytes_per_s, result.sealers.upload_bytes_per_s):
+        assert 8 * bytes_per_s / 1e6 == pytest.approx(measured["traffic.sealer"], rel=0.02)
+    assert 100 * result.sealers.time_share == pytest.approx(measured["sealer.time_share"], rel=0.15)
+    assert 1e9 * estimate_host_s(1, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
+    memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_pooling_memory_bytes(load_preset("10b"))
+    assert memory_bytes / 1e9 == pytest.approx(measured["sealer.private_memory"], rel=0.15)
+
+
+def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
+    command = "plan", "--preset", "10b", "--workers", "200"
+    code, out, _ = run(*command, "--public", "--sealers", "1", "--sealer-mbit", "5")
+    assert code == 0 and "Each sealer" in out and "cannot keep up" in out
+    assert "inner_steps" not in out
+    result = json.loads(run(*command, "--public", "--json")[1])
+    assert result["sealers"]["num_sealers"] == result["num_needed_sealers"]
+    assert run(*command, "--sealers", "3")[0] == run("plan", "--public")[0] == 2
+
+
+def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
+    (tmp_path / "a.txt").write_text("a" * 1000)
+    (tmp_path / "b.txt.gz").write_bytes(bytes(1000))  # It is never opened.
+    result = json.loads(run("plan", "--preset", "tiny", "--tokens", "1M", "--data", tmp_path, "--json")[1])
+    assert 2000 == result["scenario"]["dataset"]["file_bytes"] < result["scenario"]["dataset"]["train_bytes"]
+    assert result["data_traffic_bytes"] == 0 and result["repeated_fraction"] > 0.99
+
+
+def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:  # noqa: F811
+    code, out, _ = run("plan", "--preset", "nano")
+    assert code == 0 and "doctor --bench" in out and "--tokens-per-s" in out
+    assert json.loads(run("plan", "--preset", "nano", "--json")[1])["timing"] is None
+
+
+@pytest.mark.long
+def test_command_needs_no_optional_package() -> None:
+    block = "import sys; sys.modules.update(torch=None, iroh=None, cryptography=None)"
+    script = f"{block}; from spikemesh.ui.cli import main; main()"
+    out = subprocess.check_output([sys.executable, "-c", script, "plan", "--preset", "10b"], text=True)
+    assert re.search(r"training speed +estimated", out)

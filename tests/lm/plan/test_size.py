@@ -1,0 +1,97 @@
+"""Tests that size estimates match the models that are built, and the table in docs/concepts/models.md."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from spikemesh.lm.plan.size import count_operations, estimate_size
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights
+from spikemesh.models.spiking.model.file_format import save_weights
+from spikemesh.run.capacity import Footprint
+from spikemesh.utils.units import format_bytes
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("25m", {"model.d_model": 320, "model.d_ff": 512})]
+)
+def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
+    preset = load_preset(name, overrides)
+    size = estimate_size(preset)
+    layout = preset.model.layout
+    weights = ModelWeights.from_flat(preset.model, np.ones(layout.num_parameters, np.float32))
+    dense = weights.to_dense()
+    assert size.num_weights == sum(tensor.size for tensor in dense.values())
+    assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
+    synapses = {name: np.count_nonzero(dense[name]) for name in layout.matrices}
+    assert size.num_synapses == sum(synapses.values())
+    assert size.num_layers == preset.model.to_dict()["num_layers"]
+    for kind, num_bytes in size.file_bytes.items():
+        header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
+        assert 0 < header_bytes < 4096 * size.num_layers
+
+    head_synapses = synapses.pop("head.w_out.weight")
+    events = preset.model.block_rate * sum(synapses.values()) + preset.model.head_rate * head_synapses
+    assert size.synaptic_events == pytest.approx(events, abs=1)
+
+
+def test_operations_match_a_count_by_hand() -> None:
+    config = ModelConfig(vocab_size=300, d_model=16, embedding_divisor=2, d_ff=32, density=0.5, fast_weight_heads=1)
+    rates = {"blocks.0.input": 0.5, "blocks.0.hidden": 0.25, "head.input": 0.25}  # 8, 16 and 2 events
+    assert count_operations(config, rates)._asdict() == {
+        "synaptic_events": 8 * (32 + 97) + 16 * 8 + 2 * 300,
+        "neurons": 2 * (16 + 64 + 8) + 3 * (8 + 16 + 2),
+        "norms": 2 * (16 + 32 + 32 + 8),
+        "convolutions": (16 + 8) * 4,
+        "gates": 2 * 32,
+        "residuals": 16 + 8,
+        "fast_weights": 64 + 24 * 32 + 3 * 32,
+        "copy_head": 2 * 1024 + 6 * 300,
+    }
+
+
+def test_parts_that_are_turned_off_cost_no_operations() -> None:
+    config = ModelConfig(gate=False, norm=False, copy_length=0, max_event=1)
+    parts = {name for name, count in count_operations(config)._asdict().items() if count}
+    assert parts == {"synaptic_events", "neurons", "convolutions", "residuals"}
+
+
+def test_update_size_matches_the_benchmark() -> None:
+    committed = json.loads((ROOT / "benchmarks" / "results" / "wire.json").read_text())["results"]
+    per_coordinate = {line["name"]: line["value"] for line in committed}
+    for name, density in (("wire.top25", 0.25), ("wire.top1_64", 1 / 64)):
+        assert Footprint(1 << 20, density).update_bytes / (1 << 20) == pytest.approx(per_coordinate[name], rel=0.02)
+
+
+def test_documented_table_matches_the_estimates() -> None:
+    text = (ROOT / "docs" / "concepts" / "models.md").read_text()
+    for name in PRESET_NAMES:
+        size = estimate_size(load_preset(name))
+        cells = [
+            f"`{name}`",
+            f"{size.num_parameters:,}",
+            f"{size.num_weights:,}",
+            format_bytes(size.train_bytes),
+            format_bytes(size.inference_bytes["int8"]),
+            f"{size.operations:,}",
+            format_bytes(size.update_bytes),
+        ]
+        row = " | ".join(cells)
+        assert f"| {row} |" in text, row
+
+
+def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:  # noqa: F811
+    size = estimate_size(load_preset("tiny"))
+    code, out, _ = run("plan", "--preset", "tiny")
+    words = " ".join(out.split())
+    assert code == 0 and "shape 1 block, 128 neurons" in words
+    assert f"trainable parameters {size.num_parameters:,}" in words
+    assert f"without updates {format_bytes(size.folder_bytes)}" in words
+    assert json.loads(run("plan", "--preset", "tiny", "--json")[1])["size"]["num_parameters"] == size.num_parameters

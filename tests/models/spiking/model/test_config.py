@@ -1,0 +1,119 @@
+"""Tests of `ModelConfig`: validation, and the settings that turn components off."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import pytest
+import torch
+from rich.pretty import pretty_repr
+
+from spikemesh.errors import InvalidData
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.train import TrainConfig, make_optimizer
+from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize, read_model_file
+from tests.lm.train.reference import train_step
+from tests.models.spiking.model.conftest import FULL_CONFIG, LIF_CONFIG
+from tests.models.spiking.model.test_init import record_events
+
+
+def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
+    """Only the matrices that lead to spiking neurons learn, so the gradient must pass through the spikes."""
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name.endswith("w_in.weight"))
+    train_config = TrainConfig()
+    optimizer = make_optimizer(model, train_config)
+    sequences = torch.from_numpy(tokens[:8])
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
+    assert losses[-1] < losses[0] - 0.02
+    model.requires_grad_(True)
+    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
+    assert losses[-1] < losses[0] - 1.5
+
+
+@pytest.mark.long
+def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
+    model = initialize(FULL_CONFIG.replace(max_event=1), tokens, seed=3)
+    assert_training_lowers_the_loss(model, tokens)
+    for name, spikes in record_events(model, tokens).items():
+        assert spikes.unique().tolist() == [0, 1], name
+
+
+def test_pure_lif_network(tokens: npt.NDArray[np.int64], tmp_path: Path) -> None:
+    config = LIF_CONFIG.replace(num_layers=1)
+    model = initialize(config, tokens, seed=3)
+    modules = {name.rpartition(".")[0] or name for name, _ in model.named_parameters()}
+    block = {f"blocks.0.{name}" for name in ("conv", "input", "w_in", "hidden", "w_out")}
+    assert modules == {"embedding", *block, "head.conv", "head.input", "head.w_out"}
+    assert_training_lowers_the_loss(model, tokens)
+
+    path = model.save_pretrained(tmp_path)
+    loaded = SpikingLM.from_pretrained(path)
+    assert loaded.config == config
+    np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
+
+    text = b"def " + generate(Runtime(read_model_file(path)), b"def ", num_bytes=20, temperature=0)
+    logits, _ = model(torch.tensor([[END_OF_TEXT, *text[:-1]]]))
+    assert bytes(logits[0, 4:].argmax(1).tolist()) == text[4:]
+
+
+def test_config_round_trips() -> None:
+    config = ModelConfig(d_model=96, density=1)
+    assert ModelConfig.from_dict(config.to_dict()) == config
+
+
+def test_config_is_displayed_without_its_merges() -> None:
+    for text in (repr(FULL_CONFIG), str(FULL_CONFIG), pretty_repr(FULL_CONFIG)):
+        assert FULL_CONFIG.merges[:20] not in text
+        assert str(len(FULL_CONFIG.tokenizer)) in text and "d_model=48" in text
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"d_model": 1 << 40},
+        {"d_model": 0},
+        {"d_model": 64.0},
+        {"d_model": True},
+        {"d_ff": 1 << 16, "d_model": 1 << 14, "num_layers": 64},
+        {"density": float("nan")},
+        {"density": "0.25"},
+        {"colour": 1},
+        {"vocab_size": 256},
+        {"vocab_size": 65_537},
+        {"vocab_size": 257, "merges": "YQBiAA=="},
+        {"vocab_size": 258, "merges": 7},
+        {"embedding_divisor": 0},
+        {"embedding_divisor": 3},
+        {"max_event": 0},
+        {"max_event": 128},
+        {"gate": 1},
+    ],
+    ids=str,
+)
+def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
+    with pytest.raises(InvalidData):
+        ModelConfig.from_dict(values)
+
+
+@pytest.mark.parametrize("num_heads", [1, 2, 3, 6, 8])
+def test_fast_weight_head_lies_within_one_group(num_heads: int) -> None:
+    layout = FULL_CONFIG.replace(fast_weight_heads=num_heads).layout
+    assert layout.matrices["blocks.0.w_memory.weight"].fan_out % 97 == 0
+
+
+def test_only_trainable_parameters_count_toward_the_size_limit() -> None:
+    with pytest.raises(ValueError, match=r"has \d+ parameters, more than"):
+        load_preset("10b", {"model.density": 0.25})
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"), [({"density": 0.07}, "density must be one of"), ({"d_ff": 66}, "multiples of 4")]
+)
+def test_sizes_that_do_not_split_into_groups_are_rejected(changes: dict[str, float], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        FULL_CONFIG.replace(**changes)

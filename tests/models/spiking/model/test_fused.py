@@ -1,0 +1,105 @@
+"""`FusedModel` computes what the plain modules do. Its kernels run in the PTX emulator."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+import pytest
+import torch
+from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
+from torch import Tensor
+
+from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import DevicePlan, make_optimizer
+from spikemesh.lm.train.step import clip_and_step
+from spikemesh.models.spiking.model import ModelState, SpikeMeter, SpikingLM, initialize
+from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS, perturb
+
+pytestmark = pytest.mark.long
+
+CONFIGS = {
+    "full": FULL_CONFIG,
+    "lif": VARIANTS["lif"],
+    "no-gate": FULL_CONFIG.replace(num_layers=1, gate=False, conv_size=2, fast_weight_heads=1, max_event=127),
+    "no-norm": FULL_CONFIG.replace(num_layers=1, norm=False, density=1.0, copy_length=1),
+    "no-context": VARIANTS["no-context"].replace(num_layers=1, fast_weight_heads=0),
+}
+
+
+@pytest.fixture(autouse=True)
+def use_emulator(emulated_t4: None) -> None:
+    """Every test in this file launches kernels."""
+
+
+def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:
+    """Return all that a step computes: the loss, the gradients, the spike rates and the carried state."""
+    with SpikeMeter(model) as meter:
+        loss, _, state = GradientAccumulator(plan).backward(model, batch)
+    results = {"loss": loss, "rates": torch.tensor([meter.rates[name] for name in model.config.layout.populations])}
+    results |= {name: values.grad for name, values in model.named_parameters()}
+    if state is not None:
+        results["last_tokens"] = state.last_tokens
+        for index, layer in enumerate(state.layers):
+            results |= {f"state.{index}.{name}": values for name, values in layer.items()}
+    return results
+
+
+def read(model: SpikingLM, tokens: Tensor) -> ModelState:
+    with torch.no_grad():
+        return model(tokens)[1]
+
+
+@pytest.mark.parametrize("name", CONFIGS)
+def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np.int64]) -> None:
+    """The 32 tokens continue an earlier text, and one row is reset, so gradients also pass through the state."""
+    model = perturb(initialize(CONFIGS[name], tokens, seed=3))
+    text = torch.from_numpy(tokens[:2])
+    resets = torch.tensor([False, True])
+    batch = Batch(text[:, -17:], resets, read(model, text[:, :-17]))
+    plan = DevicePlan(micro_batch=2)
+    expected = take_step(model, batch, plan)
+    actual = take_step(model, batch, replace(plan, fused=True))
+    torch.testing.assert_close(actual, expected, rtol=1e-3, atol=1e-5)
+    assert all(values.any() for key, values in expected.items() if key.endswith(("weight", "threshold")))
+
+
+def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: npt.NDArray[np.int64]) -> None:
+    """The model is narrow, but has the preset's vocabulary, sparsity, heads and copy window. It trains on 32 tokens."""
+    config, train_config, _ = load_preset("1b", {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256})
+    initial = initialize(config, tokens[:4], seed=3)
+    batch = Batch(torch.from_numpy(tokens[:8, :5]))
+
+    def compute_update(fused: bool) -> dict[str, Tensor]:
+        model = deepcopy(initial)
+        optimizer = make_optimizer(model, train_config)
+        _, grad_norm, _ = GradientAccumulator(DevicePlan(micro_batch=8, fused=fused)).backward(model, batch)
+        clip_and_step(model, optimizer, grad_norm, 0.01, train_config)
+        return {name: values.detach() - initial.get_parameter(name) for name, values in model.named_parameters()}
+
+    actual = compute_update(fused=True)
+    for name, expected in compute_update(fused=False).items():
+        assert (actual[name] - expected).norm() <= 0.01 * expected.norm(), name
+    assert actual["blocks.0.conv.weight"].all()
+
+
+def test_micro_batches_and_checkpointing_do_not_change_the_gradient(tokens: npt.NDArray[np.int64]) -> None:
+    model = perturb(initialize(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=1), tokens, seed=3))
+    batch = Batch(torch.from_numpy(tokens[:3, :6]))
+    plan = DevicePlan(micro_batch=2)
+    expected = take_step(model, batch, plan)
+    actual = take_step(model, batch, replace(plan, fused=True, checkpointing=True))
+    torch.testing.assert_close(actual, expected, rtol=1e-3, atol=1e-5)
+
+
+def test_fp16_gradient_points_the_same_way_as_fp32(tokens: npt.NDArray[np.int64]) -> None:
+    model = initialize(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=1), tokens, seed=3)
+    batch = Batch(torch.from_numpy(tokens[:2, :17]))
+    expected = take_step(model, batch, DevicePlan(micro_batch=2))
+    actual = take_step(model, batch, DevicePlan(micro_batch=2, precision="fp16", fused=True))
+    assert actual["loss"] != expected["loss"] and abs(actual["loss"] - expected["loss"]) < 0.02
+    for name, gradient in expected.items():
+        if gradient.numel() >= 48:
+            assert (actual[name] - gradient).norm() < 0.25 * gradient.norm(), name
