@@ -14,6 +14,7 @@ from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig, initialize
 from spikemesh.models.spiking.model.weights import Floats
 from tests.models.spiking.model.conftest import LIF_CONFIG
@@ -61,5 +62,5 @@ def make_trainer(
     config: ModelConfig, train_config: TrainConfig, initial_weights: Floats, text: Bytes
 ) -> Callable[..., Trainer]:
     return lambda seed=7, train_config=train_config, outer_config=OUTER_CONFIG, **options: Trainer(
-        config, train_config, outer_config, initial_weights, text, seed=seed, **options
+        SpikingFamily(config), train_config, outer_config, initial_weights, text, seed=seed, **options
     )
