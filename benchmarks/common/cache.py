@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import RESULTS
+from spikemesh.lm.train import TrainConfig
 from spikemesh.utils.hardware import detect_hardware
 
 Rerun = Sequence[str] | None
@@ -24,6 +25,11 @@ def add_rerun_option(parser: argparse.ArgumentParser) -> None:
     """Add the option `--rerun [NAME ...]`."""
     help_text = "measure cached runs again: all of them, or those whose name contains a NAME"
     parser.add_argument("--rerun", nargs="*", metavar="NAME", help=help_text)
+
+
+def describe_training(config: TrainConfig) -> dict[str, Any]:
+    """Return `config` as an input of a run. `step_size` is left out, because it follows from the optimizer."""
+    return {key: value for key, value in config.to_dict().items() if key != "step_size"}
 
 
 def load_cached(folder: str, name: str, inputs: dict[str, Any]) -> dict[str, Any] | None:

@@ -28,6 +28,7 @@ import torch
 import spikemesh
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
+from benchmarks.model.support.short_training import on_cpu
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
@@ -63,21 +64,21 @@ EARLY = Scenario(name="early", fork_step=48, num_steps=192, lr_factor=1.0, progr
 
 
 class Workspace:
-    """The corpus, model config, scratch folder and report that all measurements share."""
+    """The corpus, model, scratch folder and report that all measurements share."""
 
     def __init__(self, folder: Path, report: Report) -> None:
         self.folder = folder
         self.report = report
         self.corpus = InMemoryDataset.standard_library()
-        self.config = add_tokenizer(load_preset("nano").model, self.corpus.get_shard(0, 3))
-        held_out = TokenizedText(self.corpus.held_out_text, self.config.tokenizer)
+        self.family = add_tokenizer(load_preset("nano").family, self.corpus.get_shard(0, 3))
+        held_out = TokenizedText(self.corpus.held_out_text, self.family.tokenizer)
         self._sequences = take_eval_sequences(held_out, num_sequences=EVAL_SEQUENCES, seq_len=EVAL_SEQ_LEN)
 
     def save(self, name: str, model: SpikingLM) -> Path:
         return model.save_pretrained(self.folder / f"{name}.safetensors")
 
     def compute_loss(self, path: Path) -> float:
-        return evaluate_loss(SpikingLM.from_pretrained(path), self._sequences)
+        return evaluate_loss(on_cpu(SpikingLM.from_pretrained(path)), self._sequences)
 
     def measure_rates(self, path: Path) -> dict[str, float]:
         tokens = torch.from_numpy(self._sequences[:RATE_SEQUENCES, :-1])
@@ -87,7 +88,7 @@ class Workspace:
 def train_checkpoints(workspace: Workspace) -> dict[int, Path]:
     """Train one model, and save it at each step at which a scenario forks."""
     schedule = {**ONE_ROUND, "train.inner_steps": NUM_STEPS}
-    preset = load_preset("nano", schedule)._replace(model=workspace.config)
+    preset = load_preset("nano", schedule)._replace(family=workspace.family)
     text = workspace.corpus.get_shard(0, 3)
     tokenized = TokenizedText(text, preset.model.tokenizer)
     sample = sample_batch(tokenized, seed=0, step=1_000_000, batch_size=16, seq_len=preset.train.seq_len)
@@ -107,7 +108,7 @@ def train_parents(workspace: Workspace, fork: Path, scenario: Scenario) -> list[
         "train.inner_steps": round(scenario.num_steps / (1 - scenario.progress)),
         "train.learning_rate": scenario.lr_factor * load_preset("nano").train.learning_rate,
     }
-    preset = load_preset("nano", schedule)._replace(model=workspace.config)
+    preset = load_preset("nano", schedule)._replace(family=workspace.family)
     parents = []
     for shard in (1, 2):
         trainer = Trainer(*preset, load_weights(fork), workspace.corpus.get_shard(shard, 3), seed=shard)

@@ -17,9 +17,10 @@ from typing import Any
 
 import torch
 
-from benchmarks.common.cache import add_rerun_option, load_or_measure
+from benchmarks.common.cache import add_rerun_option, describe_training, load_or_measure
 from benchmarks.common.report import Report
-from benchmarks.model.support.short_training import prepare_task, train
+from benchmarks.model.support.short_training import on_cpu, prepare_task, train
+from spikemesh.lm.family import describe_size
 from spikemesh.lm.presets import Preset, build_preset, load_preset
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.models.spiking.inference import Runtime, generate
@@ -77,7 +78,7 @@ def measure_training(preset: Preset, held_out_bytes: int, *, freeze_blocks: bool
     start_s = time.process_time()
     model = initialize(config, calibration, seed=0)
     init_s = time.process_time() - start_s
-    loss_before = evaluate_loss(model, held_out)
+    loss_before = evaluate_loss(on_cpu(model), held_out)
 
     model.blocks.requires_grad_(not freeze_blocks)
     start_s = time.process_time()
@@ -87,7 +88,7 @@ def measure_training(preset: Preset, held_out_bytes: int, *, freeze_blocks: bool
     rates = measure_spike_rates(model, torch.from_numpy(held_out[:16, :-1]))
     return model, {
         "loss_before": nats_to_bits(loss_before),
-        "loss_after": nats_to_bits(evaluate_loss(model, held_out)),
+        "loss_after": nats_to_bits(evaluate_loss(on_cpu(model), held_out)),
         "num_populations": len(rates),
         "min_rate": min(rates.values()),
         "max_rate": max(rates.values()),
@@ -117,13 +118,13 @@ def measure_preset(preset: Preset) -> dict[str, Any]:
 
 def load_run(report: Report, name: str, preset: Preset, measure: Callable[[Preset], dict[str, Any]]) -> dict[str, Any]:
     report.begin(name)
-    inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+    inputs = {"model": preset.model.to_dict(), "train": describe_training(preset.train)}
     return load_or_measure("depth", name, inputs, partial(measure, preset), rerun=report.arguments.rerun)
 
 
 def report_training(report: Report, preset: Preset, run: dict[str, Any]) -> None:
     """Report what both stages measure."""
-    size = preset.model.layout.describe_size()
+    size = describe_size(preset.family)
     batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens"
     report.at_least("populations", run["num_populations"], "populations", target=NUM_POPULATIONS, note=size)
     report.record("init.time", run["init_s"], "CPU seconds", note="")

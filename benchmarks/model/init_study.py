@@ -14,10 +14,10 @@ from functools import partial
 
 import torch
 
-from benchmarks.common.cache import add_rerun_option, load_or_measure
+from benchmarks.common.cache import add_rerun_option, describe_training, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.support.init_schemes import Scheme, compute_relative_drift, initialize_with_scheme, record_spikes
-from benchmarks.model.support.short_training import prepare_task, train
+from benchmarks.model.support.short_training import on_cpu, prepare_task, train
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.utils.system.memory import keep_freed_memory
@@ -50,7 +50,7 @@ def measure(preset: Preset, scheme: Scheme, seed: int) -> dict[str, float]:
         "rate": float(rates.mean()),
         "rate_std": float(rates.std()),
         "drift": compute_relative_drift(config, spikes),
-        "loss": nats_to_bits(evaluate_loss(model, held_out)),
+        "loss": nats_to_bits(evaluate_loss(on_cpu(model), held_out)),
     }
 
 
@@ -62,7 +62,7 @@ def main() -> int:
     torch.set_num_threads(1)
     keep_freed_memory()
     preset = load_preset("nano", SCHEDULE)
-    inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+    inputs = {"model": preset.model.to_dict(), "train": describe_training(preset.train)}
     rerun = report.arguments.rerun
     for scheme in Scheme:
         runs = []

@@ -3,7 +3,6 @@
 One worker trains on Python's standard library with one thread. AdamW takes a fixed number of steps, and Muon as many as
 fit in the same time. Both have the preset's learning rate, and a complete schedule. It takes about four minutes.
 
-`gpu_step` reports Muon's share of a step of `1b` and `10b`.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ import time
 import torch
 
 from benchmarks.common.report import Report, Spread
-from benchmarks.model.support.short_training import Task, prepare_task, train
+from benchmarks.model.support.short_training import Task, on_cpu, prepare_task, train
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import TBPTTRunner, TrainConfig, evaluate_loss, make_optimizer, stream_batches
+from spikemesh.lm.train import TrainConfig, TrainingStep, evaluate_loss, stream_batches
 from spikemesh.models.spiking.model import initialize
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
@@ -28,17 +27,15 @@ HELD_OUT_BYTES = 65_536
 
 def time_steps(task: Task, train_config: TrainConfig, num_steps: int) -> dict[str, list[float]]:
     """Return the CPU seconds of each step, by optimizer. The two take turns, so other programs disturb both alike."""
-    model = initialize(task.config, task.calibration, seed=0)
-    runner = TBPTTRunner(stream_batches(task.text.text, task.text.tokenizer, train_config, seed=0), train_config)
-    optimizers = {name: make_optimizer(model, train_config.replace(optimizer=name)) for name in ("adamw", "muon")}
-    times_s: dict[str, list[float]] = {name: [] for name in optimizers}
-    step = 0
+    model = on_cpu(initialize(task.config, task.calibration, seed=0), train_config.batch_size)
+    batches = stream_batches(task.text, task.config.tokenizer, train_config, seed=0)
+    steps = {name: TrainingStep(model, train_config.replace(optimizer=name)) for name in ("adamw", "muon")}
+    times_s: dict[str, list[float]] = {name: [] for name in steps}
     for _ in range(num_steps):
-        for name, optimizer in optimizers.items():
+        for name, step in steps.items():
             start_s = time.process_time()
-            runner.train_step(model, optimizer, step, train_config.learning_rate / train_config.warmup_steps)
+            step.run_next(batches, train_config.learning_rate / train_config.warmup_steps)
             times_s[name].append(time.process_time() - start_s)
-            step += 1
     return times_s
 
 
@@ -47,7 +44,7 @@ def report_loss(report: Report, preset: str, task: Task, train_config: TrainConf
     start_s = time.process_time()
     train(model, task.text, train_config.replace(inner_steps=num_steps).with_num_updates(1), seed=0)
     note = f"{num_steps:,} steps in {time.process_time() - start_s:.0f} s; one seed"
-    loss = nats_to_bits(evaluate_loss(model, task.held_out))
+    loss = nats_to_bits(evaluate_loss(on_cpu(model), task.held_out))
     report.record(f"{preset}.{train_config.optimizer}.loss", loss, "bits per byte", note=note)
 
 

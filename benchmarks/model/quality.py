@@ -35,6 +35,7 @@ from benchmarks.model.quality_parts.tuning import find_best
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.system.process import usable_cores
 
@@ -163,7 +164,7 @@ def run_tokens(report: Report, lab: Lab, books: Books) -> None:
     train_text = ConcatenatedText(books.read("train"))
     chapters = books.read("test")
     for vocab_size in sorted({load_preset(name).model.vocab_size for name in PRESET_NAMES}):
-        tokenizer = add_tokenizer(ModelConfig(vocab_size=vocab_size), train_text).tokenizer
+        tokenizer = add_tokenizer(SpikingFamily(ModelConfig(vocab_size=vocab_size)), train_text).tokenizer
         bytes_per_token = sum(map(len, chapters)) / sum(len(tokenizer.encode(chapter)) for chapter in chapters)
         report.record(f"vocabulary{vocab_size}", bytes_per_token, "bytes per token", note="test split")
 

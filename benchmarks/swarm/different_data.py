@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from benchmarks.common.cache import add_rerun_option, load_or_measure
+from benchmarks.common.cache import add_rerun_option, describe_training, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.swarm.speedup_parts.runs import Lab, Setup, SwarmRun
 from benchmarks.swarm.support import attached_sleeper, label_skew, three_texts
 from benchmarks.swarm.support.attached_scripts import run_workers
-from spikemesh.lm.train import InnerOptimizer
+from spikemesh.lm.train.optimizer import InnerOptimizer
 
 CACHE = "different_data"
 BPB = "bits per byte"
@@ -93,7 +93,7 @@ def measure_label_skew(report: Report) -> None:
 
 def measure_text(report: Report) -> None:
     load_texts = cache(partial(three_texts.ThreeTexts, report.arguments.wikitext))
-    inputs = {"model": three_texts.PRESET.model.to_dict(), "train": three_texts.PRESET.train.to_dict()}
+    inputs = {"model": three_texts.PRESET.model.to_dict(), "train": describe_training(three_texts.PRESET.train)}
 
     def emulate(*, is_mixed: bool = False, slowdown: int = 1) -> dict[str, Any]:
         return {"loss": load_texts().emulate(is_mixed=is_mixed, slowdown=slowdown)}

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import get_args
 
 import torch
@@ -48,10 +49,10 @@ class Scorer:
 
 
 def make_task(seed: int) -> Task:
-    config, train_config, outer_config = load_preset("nano", {})
+    preset = load_preset("nano")
     corpus = InMemoryDataset.standard_library()
-    model = initialize_on_text(config, corpus.train_text, train_config.seq_len)
-    return Task(model, corpus, train_config, outer_config, seed)
+    family, theta0 = initialize_on_text(preset, corpus.train_text)
+    return Task(family, theta0, corpus, preset.train, preset.outer, seed)
 
 
 def report_cell(report: Report, name: str, scorer: Scorer, sides: Sequence[Floats], healed: Floats, note: str) -> None:
@@ -108,7 +109,7 @@ def report_processes(report: Report, name: str, scorer: Scorer, outcome: partiti
         f"the first side had sealed {outcome.num_sealed} updates; "
         f"{outcome.num_averaged} averaged, {outcome.num_discarded} discarded"
     )
-    scorer = Scorer(scorer.task.with_run_model(outcome.config, outcome.healed))
+    scorer = Scorer(replace(scorer.task, family=outcome.family))  # The run has learned a tokenizer of its own.
     report_cell(report, f"{name}.{max(ROUNDS_APART)}_rounds", scorer, outcome.sides, outcome.healed, note)
 
 

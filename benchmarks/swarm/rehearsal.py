@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.common.cache import Rerun, add_rerun_option, load_or_measure
+from benchmarks.common.cache import Rerun, add_rerun_option, describe_training, load_or_measure
 from benchmarks.common.report import Report
 from benchmarks.model.quality_parts.corpora import Stories
 from benchmarks.model.quality_parts.lab import BPB
@@ -97,7 +97,7 @@ def measure_centralized(plan: Plan, run: Path, rerun: Rerun) -> list[float]:
             return {"bits_per_byte": list(losses)}
 
     preset = load_preset(plan.preset)
-    inputs = {"model": preset.model.to_dict(), "train": preset.train.to_dict()}
+    inputs = {"model": preset.model.to_dict(), "train": describe_training(preset.train)}
     inputs |= {"num_tokens": plan.num_tokens, "batch_factors": BATCH_FACTORS}
     return load_or_measure("rehearsal", "centralized", inputs, measure, rerun=rerun)["bits_per_byte"]
 

@@ -66,7 +66,7 @@ def test_a_build_without_the_cpus_vector_instructions_is_refused() -> None:
 def test_a_gguf_file_keeps_every_weight_within_its_rounding(
     tmp_path: Path, ggml_type: GGMLType, min_error: float, max_error: float
 ) -> None:
-    model = Transformer(SHAPE, seed=1)
+    model = Transformer(SHAPE)
     for values in model.parameters():
         values.uniform_(-1, 1)
     write_gguf(tmp_path / "model.gguf", model, ggml_type, context_length=256)

@@ -9,13 +9,14 @@ import pytest
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
+from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
 from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate_tokens
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
-from benchmarks.swarm.support.tasks import Task, TransformerTask
-from spikemesh.diloco.outer import OuterConfig
-from spikemesh.lm.tokenizer import Tokenizer
+from benchmarks.swarm.support.tasks import Task
+from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.train import TrainConfig
+from spikemesh.lm.train.modules import seeded
 
 pytestmark = pytest.mark.long
 
@@ -25,9 +26,11 @@ STEP_TOKENS = CONFIG.batch_size * CONFIG.seq_len
 
 @pytest.fixture(scope="module")
 def task() -> Task:
-    model = Transformer(Shape(width=32, hidden=32, num_layers=1, num_heads=2), seed=0)
-    corpus = InMemoryDataset.standard_library()
-    return TransformerTask(model, corpus, CONFIG.with_num_updates(3), OuterConfig(), tokenizer=Tokenizer())
+    shape = Shape(width=32, hidden=32, num_layers=1, num_heads=2)
+    family = TransformerFamily(TransformerConfig.from_shape(shape))
+    with seeded(0):  # The family's matrices of zeros would hide most gradients in so few steps.
+        theta0 = ParameterVector(Transformer(shape))[:]
+    return Task(family, theta0, InMemoryDataset.standard_library(), CONFIG.with_num_updates(3), OuterConfig())
 
 
 def test_one_member_with_dense_updates_trains_like_a_lone_worker(task: Task) -> None:

@@ -21,24 +21,26 @@ from benchmarks.model import quality
 from benchmarks.model.quality_parts import byte_model, lab, training, tuning
 from benchmarks.model.quality_parts.corpora import Books, Code, WikiText
 from benchmarks.model.quality_parts.recipes import SPIKING, TRANSFORMER, Recipe
-from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer, score_in_windows
+from benchmarks.model.quality_parts.transformer import score_in_windows
+from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily, TransformerLM
+from spikemesh.lm.checks import check_family
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import stream_batches
+from spikemesh.lm.train import DeviceModel, DevicePlan, TrainConfig, TrainingStep, stream_batches
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 TEXT = Path(argparse.__file__).read_bytes()
 SMALL = {"vocab_size": VOCAB_SIZE, "merges": TOKENIZER.to_base64(), "d_model": 32, "d_ff": 32, "num_layers": 1}
-CONFIG = ModelConfig(**SMALL)
+CONFIG = TransformerConfig(**SMALL)
 WINDOW = 8
 
 
 @pytest.fixture
-def transformer() -> CopyingTransformer:
+def transformer() -> TransformerLM:
     """A transformer with random weights. A new one has matrices of zeros, which would hide its attention."""
-    model = CopyingTransformer(CONFIG, seed=0).requires_grad_(False)
+    model = TransformerLM(CONFIG).requires_grad_(False)
     rng = torch.Generator().manual_seed(0)
     for values in model.decoder.parameters():
         values.normal_(0, 0.5, generator=rng)
@@ -51,7 +53,7 @@ def no_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.nn.Module, "compile", lambda *_, **__: None)
 
 
-def test_the_transformer_is_causal(transformer: CopyingTransformer) -> None:
+def test_the_transformer_is_causal(transformer: TransformerLM) -> None:
     history, tokens = torch.from_numpy(TOKENIZER.encode(TEXT[:200]))[None, :40].split(20, 1)
     changed = tokens.clone()
     changed[0, 10] = ord("~")
@@ -63,9 +65,9 @@ def test_both_scorers_count_every_byte_once() -> None:
     """A model that predicts uniformly loses equally much on each token, so its total loss counts the tokens."""
     documents = [b"x", b"x" * WINDOW, b"y" * (WINDOW + 1), "the end of the café".encode() + b"\xff", TEXT[:100]]
     num_tokens = sum(len(TOKENIZER.encode(document)) for document in documents)
-    config = CONFIG.replace(vocab_size=len(TOKENIZER))
-    spiking = SpikingLM(config).requires_grad_(False)
-    transformer = CopyingTransformer(config, seed=0).requires_grad_(False)
+    options = SMALL | {"vocab_size": len(TOKENIZER)}
+    spiking = SpikingLM(ModelConfig(**options)).requires_grad_(False)
+    transformer = TransformerLM(TransformerConfig(**options)).requires_grad_(False)
     spiking.copy_head.gain.zero_()
     transformer.copy_head.gain.zero_()
     ours = score_documents(Runtime(spiking.to_weights()), documents)
@@ -75,7 +77,7 @@ def test_both_scorers_count_every_byte_once() -> None:
 
 
 def test_a_scored_token_has_half_a_window_of_attention_and_the_whole_copy_window(
-    transformer: CopyingTransformer,
+    transformer: TransformerLM,
 ) -> None:
     """Compare with one forward pass per token, which cannot see that token or any later one."""
     document = b"the cat and the cat and the ca"
@@ -87,24 +89,29 @@ def test_a_scored_token_has_half_a_window_of_attention_and_the_whole_copy_window
         start = max(0, window_end - WINDOW)
         assert start == 0 or target - start > WINDOW // 2
         logits = transformer(tokens[None, start:target], tokens[None, :start])
-        expected_nats += F.cross_entropy(logits[-1, 0], tokens[target]).item()
+        expected_nats += F.cross_entropy(logits[0, -1], tokens[target]).item()
     assert score_in_windows(transformer, [document], WINDOW).total_nats == pytest.approx(expected_nats, 1e-5)
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("no_compiler")
 def test_in_training_the_transformers_copy_head_reads_the_earlier_text_of_its_span() -> None:
-    model = CopyingTransformer(CONFIG, seed=0)
+    model = TransformerLM(CONFIG)
     config = TRANSFORMER.train.replace(batch_size=1, seq_len=16, tbptt_sequences=3)
     batches = stream_batches(np.frombuffer(TEXT, np.uint8), TOKENIZER, config, seed=0)
-    trainer = TransformerTrainer(model, batches, config)
+    step = TrainingStep(DeviceModel(TransformerFamily(CONFIG), model, DevicePlan(micro_batch=1)), config)
     contexts = []
     model.copy_head.register_forward_pre_hook(lambda _, inputs: contexts.append(inputs[1].flatten()))
-    for step in range(3 * INTERLEAVE_STEPS + 1):
-        trainer.train_step(step, lr=0.0)
+    for _ in range(3 * INTERLEAVE_STEPS + 1):
+        step.run_next(batches, lr=0.0)
     contexts = contexts[::INTERLEAVE_STEPS]  # The steps in between read other spans.
     assert [int((context != END_OF_TEXT).sum()) for context in contexts] == [16, 32, 48, 16]
     assert TOKENIZER.decode(contexts[2].tolist()) in TEXT
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("copy_length", [0, 8])
+def test_the_transformer_passes_the_checks_of_a_new_run(copy_length: int) -> None:
+    check_family(TransformerFamily(CONFIG.replace(copy_length=copy_length)), TrainConfig())
 
 
 @pytest.mark.parametrize("start", [SPIKING, TRANSFORMER], ids=lambda recipe: recipe.kind)

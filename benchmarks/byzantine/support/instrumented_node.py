@@ -60,9 +60,9 @@ def measure_training(emit: Emit) -> None:
 
 def scale_learning_rate(factor: float) -> None:
     """Change the learning rate that the inner optimizer receives, as a bug in a training loop would."""
-    from spikemesh.lm.train.tbptt import TBPTTRunner
+    from spikemesh.lm.train import TrainingStep
 
-    wrap(TBPTTRunner, "train_step", lambda original, *args: original(*args[:-1], factor * args[-1]))
+    wrap(TrainingStep, "run", lambda original, step, batch, lr: original(step, batch, factor * lr))
 
 
 def use_wrong_learning_rate(emit: Emit) -> None:

@@ -79,7 +79,7 @@ def _list_scattered_loops(folder: Path) -> dict[str, list[Path | str]]:
 def _write_untrained_model(path: Path, text: bytes) -> ModelConfig:
     """Write a model whose tokenizer is learned from `text`, and return its config."""
     array = np.frombuffer(text, np.uint8)
-    config = add_tokenizer(load_preset(PRESET).model, array)
+    config: ModelConfig = add_tokenizer(load_preset(PRESET).family, array).config
     sample = take_spaced_sequences(TokenizedText(array, config.tokenizer), num_sequences=4, seq_len=256)
     weights = ModelWeights(config, dict(iter_initial_tensors(config, sample, seed=0)))
     write_model_file(path, weights.quantize("int8"))

@@ -25,8 +25,8 @@ import numpy as np
 
 # The old package's extension is not compiled. Its layers also exist in plain torch.
 sys.modules["spikemesh.kernels.dispatch"] = MagicMock()
-from spikemesh.models.spiking.layers import compiled
-from spikemesh.models.spiking.model import ModelConfig, initialize, write_model_file
+from spikemesh.lm.layers import compiled
+from spikemesh.lm.model import ModelConfig, initialize, write_model_file
 
 compiled.KERNEL_DEVICES = ()
 config = ModelConfig(

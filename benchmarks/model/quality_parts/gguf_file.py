@@ -54,7 +54,7 @@ def write_gguf(path: Path, model: Transformer, ggml_type: GGMLType, *, context_l
 @torch.no_grad()
 def read_gguf(path: Path, shape: Shape) -> Transformer:
     """Return the transformer in a file of `write_gguf`, with dequantized weights."""
-    model = Transformer(shape, seed=0)
+    model = Transformer(shape)
     tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(path).tensors}
     for source in _iter_sources(model):
         tensor = tensors[source.name]

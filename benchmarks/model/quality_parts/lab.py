@@ -18,8 +18,9 @@ from benchmarks.common.cache import Rerun, load_or_measure
 from benchmarks.model.quality_parts.corpora import Corpus, Split
 from benchmarks.model.quality_parts.recipes import Recipe
 from benchmarks.model.quality_parts.training import train
-from benchmarks.model.quality_parts.transformer import CopyingTransformer, score_in_windows
+from benchmarks.model.quality_parts.transformer import score_in_windows
 from benchmarks.model.quality_parts.tuning import Trial, tune
+from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.model import read_model_file
@@ -107,7 +108,7 @@ class Lab:
             score = score_documents(Runtime(read_model_file(path)), documents)
         else:
             # The trained model's layers would be compiled again for each length of a window.
-            score = score_in_windows(CopyingTransformer.from_pretrained(path), documents, run.recipe.train.seq_len)
+            score = score_in_windows(TransformerLM.from_pretrained(path), documents, run.recipe.train.seq_len)
         return {
             "bits_per_byte": round(nats_to_bits(score.total_nats / score.num_bytes), 4),
             "num_parameters": sum(values.numel() for values in model.parameters()),

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any
 
+from benchmarks.common.cache import describe_training
+from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
+from spikemesh.lm.family import Family
 from spikemesh.lm.train import TrainConfig
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.model import ModelConfig
-
-Kind = Literal["spiking", "transformer"]
 
 TRIAL_S = 120
 """The CPU time of a tuning trial."""
@@ -22,22 +24,25 @@ class Recipe:
     """A model, its optimizer and its budget.
 
     Attributes:
-        model: The model's shape, without merges. Those are learned from the corpus, as `spikemesh init` does. A
-            transformer uses only `vocab_size`, `d_model`, `d_ff`, `num_layers` and `copy_length`.
+        model: The model's shape, without merges. Those are learned from the corpus, as `spikemesh init` does.
         train: The batch shape and the optimizer. Its budget and its rounds are not used. A transformer attends
             within a window of `seq_len` tokens.
         cpu_s: The CPU time to train for, on one thread. The learning rate decays over this time.
     """
 
-    kind: Kind
-    model: ModelConfig
+    family_class: type[Family]
+    model: ModelConfig | TransformerConfig
     train: TrainConfig
     cpu_s: int
     seed: int = 0
 
+    @property
+    def kind(self) -> str:
+        return self.family_class.name
+
     def change(self, **values: Any) -> Recipe:
         """Return a copy with other values for some keys of the two configs."""
-        model_values = {key: value for key, value in values.items() if key in ModelConfig.__struct_fields__}
+        model_values = {key: value for key, value in values.items() if key in self.model.__struct_fields__}
         train_values = {key: value for key, value in values.items() if key not in model_values}
         return replace(self, model=self.model.replace(**model_values), train=self.train.replace(**train_values))
 
@@ -64,7 +69,7 @@ class Recipe:
         return recipe.change(batch_size=round(self.train.batch_size * growth))
 
     def to_dict(self) -> dict[str, Any]:
-        configs = {"model": self.model.to_dict(), "train": self.train.to_dict()}
+        configs = {"model": self.model.to_dict(), "train": describe_training(self.train)}
         return {"kind": self.kind, "cpu_s": self.cpu_s, "seed": self.seed, **configs}
 
 
@@ -73,7 +78,7 @@ def _round_to_step(size: float) -> int:
 
 
 SPIKING = Recipe(
-    kind="spiking",
+    family_class=SpikingFamily,
     model=ModelConfig(vocab_size=2048, d_model=128, d_ff=256, num_layers=2, density=0.5, fast_weight_heads=2),
     train=TrainConfig(
         batch_size=8,
@@ -89,8 +94,8 @@ SPIKING = Recipe(
 )
 
 TRANSFORMER = Recipe(
-    kind="transformer",
-    model=ModelConfig(vocab_size=SPIKING.model.vocab_size, d_model=96, d_ff=256, num_layers=2),
+    family_class=TransformerFamily,
+    model=TransformerConfig(vocab_size=SPIKING.model.vocab_size, d_model=96, d_ff=256, num_layers=2),
     train=TrainConfig(
         batch_size=4,
         seq_len=128,

@@ -29,8 +29,9 @@ from benchmarks.edge.parts.timing import (
 from benchmarks.model.quality_parts import byte_model, llama_cpp
 from benchmarks.model.quality_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.quality_parts.lab import BPB
-from benchmarks.model.quality_parts.transformer import CopyingTransformer, score_in_windows
+from benchmarks.model.quality_parts.transformer import score_in_windows
 from benchmarks.model.support.baselines import Transformer
+from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.tokenizer.bpe import Tokens
 from spikemesh.models.spiking.model import read_model_file, write_model_file
@@ -113,7 +114,7 @@ def report_against_llama_cpp(
     llama_cpp.require_vector_instructions(system_info, llama_cpp.read_cpu_flags())
     report.record("llama_cpp", llama_cpp.PACKAGE, "package", note=system_info)
 
-    model = CopyingTransformer.from_pretrained(their_path)
+    model = TransformerLM.from_pretrained(their_path)
     shape = model.decoder.shape
     tokenizer = model.config.tokenizer
     text = b"\n\n".join(documents)

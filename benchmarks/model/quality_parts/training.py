@@ -1,17 +1,21 @@
-"""Train a recipe on one thread until its CPU time is spent."""
+"""Train a recipe with the product's trainer on one thread, until its CPU time is spent."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import NamedTuple
 
+import torch
+
 from benchmarks.model.quality_parts.recipes import Recipe
-from benchmarks.model.quality_parts.transformer import CopyingTransformer, TransformerTrainer
-from spikemesh.lm.create import CALIBRATION_SEQUENCES, MAX_CALIBRATION_LENGTH, add_tokenizer
-from spikemesh.lm.data import Text, TokenizedText, take_spaced_sequences
-from spikemesh.lm.train import TBPTTRunner, make_optimizer, stream_batches
-from spikemesh.models.spiking.model import SpikingLM, initialize
+from benchmarks.model.support.short_training import make_initial_weights
+from benchmarks.model.support.transformer_family import TransformerLM
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Text
+from spikemesh.lm.train import Batch, Trainer
+from spikemesh.models.spiking.memory import MAX_CALIBRATION_LENGTH
+from spikemesh.models.spiking.model import SpikingLM
 
 
 class Totals(NamedTuple):
@@ -21,32 +25,28 @@ class Totals(NamedTuple):
     num_bytes: int
 
 
-def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | CopyingTransformer, Totals]:
+def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM, Totals]:
     """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
-    config = add_tokenizer(recipe.model, text)
-    batches = stream_batches(text, config.tokenizer, recipe.train, seed=recipe.seed)
-    batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
-    if recipe.kind == "transformer":
-        transformer = CopyingTransformer(config, seed=recipe.seed)
-        trainer = TransformerTrainer(transformer, batches, recipe.train)
-        return transformer, _spend_budget(recipe, trainer.train_step)
+    family = add_tokenizer(recipe.family_class(recipe.model), text)
+    theta0 = make_initial_weights(family, text, seq_len=MAX_CALIBRATION_LENGTH, seed=recipe.seed)
+    trainer = Trainer(family, recipe.train, OuterConfig(), theta0, text, seed=recipe.seed)
+    trainer.step.optimizer.in_swarm = False
+    trainer.batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
+    model = trainer.model
+    assert isinstance(model, SpikingLM | TransformerLM)
 
-    tokens = TokenizedText(text, config.tokenizer)
-    sample = take_spaced_sequences(tokens, num_sequences=CALIBRATION_SEQUENCES, seq_len=MAX_CALIBRATION_LENGTH)
-    model = initialize(config, sample, seed=recipe.seed)
-    optimizer = make_optimizer(model, recipe.train)
-    runner = TBPTTRunner(batches, recipe.train)
-    return model, _spend_budget(recipe, lambda step, lr: runner.train_step(model, optimizer, step, lr).num_bytes)
+    if isinstance(model, TransformerLM):  # The spiking model has C++ kernels, so its rival is compiled too.
+        torch.compiler.reset()  # After a few models of different shapes, torch would stop compiling.
+        for layer in model.decoder.layers:
+            layer.compile(dynamic=False)
+        # The first call compiles, which must not count as training time.
+        tokens = torch.zeros(recipe.train.batch_size, recipe.train.seq_len + 1, dtype=torch.int64)
+        trainer.step.model.backward(Batch(tokens))
 
-
-def _spend_budget(recipe: Recipe, train_step: Callable[[int, float], int]) -> Totals:
-    """Call `train_step(step, learning rate)`, which returns the bytes of its batch. The schedule follows the time."""
     num_steps = 0
     num_bytes = 0
-    lr = 0.0
     start_s = time.process_time()
     while (progress := (time.process_time() - start_s) / recipe.cpu_s) < 1:
-        lr = recipe.train.compute_lr(progress, lr)
-        num_bytes += train_step(num_steps, lr)
+        num_bytes += trainer.train_step(progress).num_bytes
         num_steps += 1
-    return Totals(num_steps, num_bytes)
+    return model, Totals(num_steps, num_bytes)

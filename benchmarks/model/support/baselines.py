@@ -42,15 +42,13 @@ class Transformer(nn.Module):
     per byte worse.
     """
 
-    def __init__(self, shape: Shape, *, seed: int) -> None:
+    def __init__(self, shape: Shape) -> None:
         super().__init__()
         self.shape = shape
-        with torch.random.fork_rng():
-            torch.manual_seed(seed)
-            self.embedding = nn.Embedding(shape.vocab_size, shape.width)
-            self.layers = nn.ModuleList(_Layer(shape) for _ in range(shape.num_layers))
-            self.norm = nn.RMSNorm(shape.width)
-            self.head = nn.Linear(shape.width, shape.vocab_size, bias=False)
+        self.embedding = nn.Embedding(shape.vocab_size, shape.width)
+        self.layers = nn.ModuleList(_Layer(shape) for _ in range(shape.num_layers))
+        self.norm = nn.RMSNorm(shape.width)
+        self.head = nn.Linear(shape.width, shape.vocab_size, bias=False)
 
     def forward(self, tokens: Tensor) -> Tensor:
         logits: Tensor = self.head(self.compute_features(tokens))

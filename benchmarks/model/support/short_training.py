@@ -1,15 +1,21 @@
-"""Train one model in this process on Python's standard library, without a swarm or an outer optimizer."""
+"""Train one model in this process, without a swarm or an outer optimizer."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+import numpy as np
+
 from benchmarks.common.datasets import InMemoryDataset
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.family import Family
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer.bpe import Tokens
-from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
+from spikemesh.lm.train import DeviceModel, DevicePlan, TrainConfig, TrainingStep, stream_batches
+from spikemesh.lm.train.evaluation import EVAL_BATCH_SIZE
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 
 CALIBRATION_TOKENS = 2048
@@ -22,7 +28,7 @@ class Task(NamedTuple):
 
     config: ModelConfig
     """The preset's model, with a tokenizer for the text."""
-    text: TokenizedText
+    text: Text
     """The training text."""
     calibration: Tokens
     """Training text [B, L] to pass to `initialize`."""
@@ -31,9 +37,9 @@ class Task(NamedTuple):
 
 
 def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
-    """Learn the preset's tokenizer, and sample the sequences for calibration and about `held_out_bytes` for scoring."""
+    """Learn a tokenizer on Python's standard library. Sample calibration text, and about `held_out_bytes` to score."""
     corpus = InMemoryDataset.standard_library()
-    config = add_tokenizer(preset.model, corpus.train_text)
+    config = add_tokenizer(preset.family, corpus.train_text).config
     seq_len = preset.train.seq_len
 
     text = TokenizedText(corpus.train_text, config.tokenizer)
@@ -43,12 +49,23 @@ def prepare_task(preset: Preset, *, held_out_bytes: int, seed: int) -> Task:
     held_out_text = TokenizedText(corpus.held_out_text, config.tokenizer)
     num_sequences = held_out_bytes // held_out_text.estimate_bytes(seq_len)
     held_out = take_eval_sequences(held_out_text, num_sequences=num_sequences, seq_len=seq_len)
-    return Task(config, text, calibration[:, :-1], held_out)
+    return Task(config, corpus.train_text, calibration[:, :-1], held_out)
 
 
-def train(model: SpikingLM, text: TokenizedText, config: TrainConfig, *, seed: int) -> None:
+def make_initial_weights(family: Family, text: Text, *, seq_len: int, seed: int) -> Floats:
+    """Return the flat parameter vector with which `spikemesh init` would start a run on `text`."""
+    tensors = dict(family.iter_initial_tensors(TokenizedText(text, family.tokenizer), seq_len=seq_len, seed=seed))
+    return np.concatenate([tensors[spec.name].ravel() for spec in family.tensors])
+
+
+def on_cpu(model: SpikingLM, micro_batch: int = EVAL_BATCH_SIZE) -> DeviceModel:
+    """Wrap a spiking module for the functions that train or score any family. It is not copied."""
+    return DeviceModel(SpikingFamily(model.config), model, DevicePlan(micro_batch=micro_batch))
+
+
+def train(model: SpikingLM, text: Text, config: TrainConfig, *, seed: int) -> None:
     """Run the whole schedule of `config`. The batches depend only on `seed`, and frozen parameters do not change."""
-    optimizer = make_optimizer(model, config)
-    runner = TBPTTRunner(stream_batches(text.text, text.tokenizer, config, seed=seed), config)
-    for step, lr in enumerate(config.iter_lrs(config.num_steps)):
-        runner.train_step(model, optimizer, step, lr)
+    step = TrainingStep(on_cpu(model, config.batch_size), config)
+    batches = stream_batches(text, model.config.tokenizer, config, seed=seed)
+    for lr in config.iter_lrs(config.num_steps):
+        step.run_next(batches, lr)

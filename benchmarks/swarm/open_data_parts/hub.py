@@ -59,7 +59,7 @@ class MadeUpDataset:
     def preset_1b(self) -> Preset:
         """The preset `1b`, with a tokenizer for this text."""
         preset = load_preset("1b")
-        return preset._replace(model=add_tokenizer(preset.model, ConcatenatedText(self.chapters)))
+        return preset._replace(family=add_tokenizer(preset.family, ConcatenatedText(self.chapters)))
 
     @cached_property
     def files(self) -> dict[str, Content]:

@@ -60,7 +60,7 @@ class SteadyDrift(Dilution):
         super().__init__(task, swarm, num_keys)
         self._directions = [self.draw_signs() for _ in range(0, num_keys, len(swarm.sealers))]
         self._scores = [2 * FIRST_PUBLIC_SCORE] * num_keys
-        self._tensor_starts = np.cumsum([spec.num_coordinates for spec in task.tensors[:-1]])
+        self._tensor_starts = np.cumsum([spec.num_coordinates for spec in task.family.tensors[:-1]])
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
@@ -71,7 +71,7 @@ class SteadyDrift(Dilution):
         changes = self._directions[index // len(self.swarm.sealers)] * np.repeat(is_group_sent, GROUP_SIZE)[:size]
 
         views = [np.split(vector, self._tensor_starts) for vector in (changes, self._gradient)]
-        for spec, values, gradient in zip(self.task.tensors, *views, strict=True):
+        for spec, values, gradient in zip(self.task.family.tensors, *views, strict=True):
             score = self._scores[index] * np.sqrt(len(values) / size)
             if "embedding" in spec.name:
                 score *= EMBEDDING_SCORE_RATIO

@@ -20,9 +20,11 @@ from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun, describe_swarm, m
 from benchmarks.swarm.speedup_parts.setups import SPIKING
 from benchmarks.swarm.support.emulation import Outcome, Swarm, Volunteer, make_key
 from benchmarks.swarm.support.tasks import Task
+from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.data import TokenizedText
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.swarm.codec import Rejection
 
@@ -68,7 +70,7 @@ def sixth_epoch(folders: Namespace) -> Trained:
     """The last sixth of a run in which 16 guests together read a text six times."""
     task, swarm = _start(folders)
     whole = task.corpus.train_text
-    num_bytes = TokenizedText(whole, task.model.config.tokenizer).estimate_bytes(task.train_config.budget_tokens // 6)
+    num_bytes = TokenizedText(whole, task.family.tokenizer).estimate_bytes(task.train_config.budget_tokens // 6)
     for index, guest in enumerate(swarm.volunteers):
         guest.worker = task.make_worker(whole[:num_bytes], index)
     swarm.run(task.train_config)
@@ -80,7 +82,9 @@ def storybook(folders: Namespace) -> Trained:
     preset = load_preset("storybook")
     stories = Stories(folders.stories)
     corpus = InMemoryDataset(stories.read("train"), stories.read("test"))
-    task = Task(SpikingLM.from_pretrained("storybook"), corpus, preset.train.with_num_updates(24), preset.outer)
+    model = SpikingLM.from_pretrained("storybook")
+    theta0 = ParameterVector(model)[:]
+    task = Task(SpikingFamily(model.config), theta0, corpus, preset.train.with_num_updates(24), preset.outer)
     swarm = make_swarm(replace(GUESTS, workers=2, sealers=1), task, ConcatenatedText(stories.read("valid")))
     fast, slow = swarm.volunteers
     fast.step_duration = 0.5

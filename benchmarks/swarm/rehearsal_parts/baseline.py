@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 
 from benchmarks.model.quality_parts.corpora import Stories
 from benchmarks.model.quality_parts.lab import prepare_process
+from benchmarks.model.support.short_training import train
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.train import TBPTTRunner, TrainConfig, make_optimizer, stream_batches
+from spikemesh.lm.registry import read_family
+from spikemesh.lm.train import TrainConfig
 from spikemesh.models.evaluation import evaluate
-from spikemesh.models.loading import read_model_config
 from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
@@ -22,15 +22,12 @@ def train_centralized(run: Path, stories: Path, num_tokens: int, batch_factor: i
     prepare_process()
     genesis = RunFolder(run).read_genesis()
     config = TrainConfig.from_run(genesis.train)
-    config = config.replace(batch_size=batch_factor * config.batch_size)
+    # With rounds of one step, the budget is not rounded up any further.
+    config = config.replace(batch_size=batch_factor * config.batch_size, budget_tokens=num_tokens, inner_steps=1)
     tensors = read_initial_tensors(run, genesis, [INITIAL_WEIGHTS_KEY])
-    model = SpikingLM.from_flat(read_model_config(genesis), tensors[INITIAL_WEIGHTS_KEY])
+    model = SpikingLM.from_flat(read_family(genesis).config, tensors[INITIAL_WEIGHTS_KEY])
     text = ConcatenatedText(Stories(stories).read("train"))
-    runner = TBPTTRunner(stream_batches(text, model.config.tokenizer, config, seed=0), config)
-    optimizer = make_optimizer(model, config)
-    num_steps = math.ceil(num_tokens / (config.batch_size * config.seq_len))
-    for step, lr in enumerate(config.iter_lrs(num_steps)):
-        runner.train_step(model, optimizer, step, lr)
+    train(model, text, config, seed=0)
     path = run.with_name(f"centralized{batch_factor}.safetensors")
     model.save_pretrained(path)
     return evaluate(path, stories / "test.jsonl.gz").bits_per_byte

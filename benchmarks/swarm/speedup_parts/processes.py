@@ -29,8 +29,7 @@ from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key, make_
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import load_preset
-from spikemesh.models.loading import read_model_config
-from spikemesh.models.spiking.model import SpikingLM
+from spikemesh.lm.registry import read_family
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
 from spikemesh.ui.demo.processes import LocalSwarm, have_converged
@@ -74,11 +73,11 @@ def measure_processes(report: Report, _lab: Lab) -> None:
         merged = read_merged_weights(folder.path)
         genesis = folder.read_genesis()
         theta0 = read_initial_tensors(folder.path, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
-        model = SpikingLM.from_flat(read_model_config(genesis), theta0)
+        family = read_family(genesis)
 
     _, config, outer_config = load_preset(PRESET, {"train.budget_tokens": BUDGET_TOKENS})
     round_steps = round(merged.records.num_tokens / run.num_used / (config.batch_size * config.seq_len))
-    task = Task(model, corpus, config.replace(inner_steps=round_steps), outer_config)
+    task = Task(family, theta0, corpus, config.replace(inner_steps=round_steps), outer_config)
     report.begin("the emulation")
     emulated = nats_to_bits(task.compute_loss(_emulate(run, task, private_text)))
     real = nats_to_bits(task.compute_loss(merged.theta))

@@ -11,14 +11,14 @@ from typing import Any, Literal
 
 import torch
 
-from benchmarks.common.cache import Rerun, load_or_measure
+from benchmarks.common.cache import Rerun, describe_training, load_or_measure
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.quality_parts.corpora import Books, WikiText
 from benchmarks.model.support.baselines import Shape
+from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer
-from benchmarks.swarm.support.tasks import Task, TransformerTask, initialize_on_text, make_transformer
-from spikemesh.lm.create import add_tokenizer
+from benchmarks.swarm.support.tasks import Task, initialize_on_text
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.utils.units import nats_to_bits
@@ -40,7 +40,7 @@ class Setup:
     """A model, a text and a length of training.
 
     Attributes:
-        overrides: The differences from the preset `nano`. A transformer takes only its vocabulary from `[model]`.
+        overrides: The differences from the preset `nano`. A transformer ignores `[model]`.
         rounds: The budget of a swarm, in rounds per worker.
         shape: The transformer to train, or None for the spiking model.
         seed: The seed of the batches.
@@ -73,13 +73,12 @@ class Setup:
         whole = self.read_text(folder)
         text = bytes(whole.train_text)
         corpus = InMemoryDataset([text[:-PRIVATE_BYTES]], whole.held_out)
-        if self.shape is None:
-            model = initialize_on_text(preset.model, corpus.train_text, preset.train.seq_len)
-            task = Task(model, corpus, preset.train, preset.outer, self.seed)
-        else:
-            tokenizer = add_tokenizer(preset.model, corpus.train_text).tokenizer
-            transformer = make_transformer(self.shape)
-            task = TransformerTask(transformer, corpus, preset.train, preset.outer, self.seed, tokenizer=tokenizer)
+        if self.shape is not None:
+            # Its learning rates were tuned without the scaling by fan-in that `nano` has.
+            transformer = TransformerFamily(TransformerConfig.from_shape(self.shape))
+            preset = Preset(transformer, preset.train.replace(lr_base_fan_in=0.0), preset.outer)
+        family, theta0 = initialize_on_text(preset, corpus.train_text)
+        task = Task(family, theta0, corpus, preset.train, preset.outer, self.seed)
         return task, ConcatenatedText([text[-PRIVATE_BYTES:]])
 
 
@@ -115,7 +114,7 @@ class SwarmRun:
 
     def describe(self) -> dict[str, Any]:
         """Return the settings that the result depends on, for use as a cache key."""
-        return asdict(self) | {"train": self.preset.train.to_dict()}
+        return asdict(self) | {"train": describe_training(self.preset.train)}
 
 
 @dataclass(frozen=True)
@@ -145,7 +144,8 @@ class Lab:
             task, _ = setup.make_task(preset, self.folder)
             return {"loss": _compute_bpb(task, emulation.train_alone(task))}
 
-        inputs = asdict(replace(setup, overrides={})) | {"model": preset.model.to_dict(), "train": config.to_dict()}
+        inputs = asdict(replace(setup, overrides={}))
+        inputs |= {"model": preset.model.to_dict(), "train": describe_training(config)}
         return self.measure(name, inputs, train)
 
     def measure(self, name: str, inputs: dict[str, Any], train: Callable[[], dict[str, Any]]) -> Result:

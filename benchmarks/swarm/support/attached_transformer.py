@@ -19,6 +19,7 @@ from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.lm.tokenizer.bpe import Tokens
 from spikemesh.lm.train.evaluation import EVAL_BYTES
+from spikemesh.lm.train.modules import seeded
 
 LEARNING_RATE = 6e-3
 BATCH_SIZE = 4
@@ -29,7 +30,8 @@ class TrainingLoop:
     """A user's own loop, with `torch.optim.AdamW`, linear warmup and cosine decay, on one shard of the dictionary."""
 
     def __init__(self, shard: int, num_shards: int, num_steps: int) -> None:
-        self.model = Transformer(Shape(), seed=0)
+        with seeded(0):
+            self.model = Transformer(Shape())
         groups = [
             {"params": [values for values in self.model.parameters() if values.ndim == 2], "weight_decay": 0.1},
             {"params": [values for values in self.model.parameters() if values.ndim != 2], "weight_decay": 0.0},

@@ -107,12 +107,13 @@ def measure_sharing(num_updates: int = 50) -> Sharing:
 def measure_extension(num_updates: int = 80, seed: int = 0) -> Extension:
     """Train `nano` in an emulated swarm with a budget of `num_updates`, which is doubled at the end or at the start."""
     torch.set_num_threads(1)
-    model_config, train_config, outer_config = load_preset("nano")
+    preset = load_preset("nano")
+    train_config = preset.train
     first_config = train_config.with_num_updates(num_updates)
     doubled_config = train_config.with_num_updates(2 * num_updates)
     corpus = InMemoryDataset.standard_library()
-    model = initialize_on_text(model_config, corpus.train_text, train_config.seq_len)
-    task = Task(model, corpus, doubled_config, outer_config, seed)
+    family, theta0 = initialize_on_text(preset, corpus.train_text)
+    task = Task(family, theta0, corpus, doubled_config, preset.outer, seed)
 
     def make_swarm() -> Swarm:
         members = make_members(task.make_workers(NUM_EMULATED_WORKERS), train_config.inner_steps)

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.swarm.support.tasks import Floats, Task, Worker
+from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.rounds.guest import DelayMeter
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
-from spikemesh.lm.train import TrainConfig
+from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta, read_signs
 from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
@@ -199,7 +199,7 @@ class Volunteer(_Node):
         delay: What a guest has measured during its last round.
     """
 
-    worker: Worker
+    worker: Trainer
     step_duration: float = 1.0
     time: float = 0.0
     stop_time: float = math.inf
@@ -274,7 +274,7 @@ class Volunteer(_Node):
         return Published.decode(self.time, update, result.delta, self.worker.learner.outer.num_coordinates)
 
 
-def make_members(workers: Sequence[Worker], inner_steps: int) -> list[Volunteer]:
+def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer]:
     """Give the workers slightly different speeds, and spread their starts over one round."""
     members = []
     for index, worker in enumerate(workers):
@@ -291,7 +291,7 @@ def make_sealers(task: Task, model: PoolingModel, count: int) -> list[Sealer]:
     seqs = Counter[bytes]()
     for index in range(count):
         rng = np.random.default_rng(index)
-        aggregator = Aggregator(model, tensors=task.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
+        aggregator = Aggregator(model, tensors=task.family.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
         first_end = round_steps - round_steps * index // count
         key = b"sealer %d" % index
         sealers.append(

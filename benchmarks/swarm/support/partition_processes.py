@@ -16,9 +16,9 @@ from typing import NamedTuple
 from benchmarks.model.support.processes import COMMAND, LOCAL, count_rounds, create_run, wait_until
 from benchmarks.swarm.support.tasks import Floats
 from benchmarks.swarm.support.together import start_together
+from spikemesh.lm.family import Family
 from spikemesh.lm.presets import load_preset
-from spikemesh.models.loading import read_model_config
-from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.lm.registry import read_family
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt.records import FULL_SHARE
@@ -31,7 +31,7 @@ VISIT_S = 20.0
 class Outcome(NamedTuple):
     """The merged weights of both sides at the end of a partition, and those of all nodes after it."""
 
-    config: ModelConfig
+    family: Family
     sides: list[Floats]
     healed: Floats
     num_sealed: int
@@ -161,5 +161,5 @@ def _read_outcome(nodes: Sequence[NodeProcess], sides: list[Floats], num_sealed:
     assert len({weights.digest for weights in merged}) == 1
     shares = [record.share for record in merged[0].records.iter_visible()]
     num_averaged = sum(0 < share < FULL_SHARE for share in shares)
-    config = read_model_config(nodes[0].folder.read_genesis())
-    return Outcome(config, sides, merged[0].theta, num_sealed, num_averaged, shares.count(0))
+    family = read_family(nodes[0].folder.read_genesis())
+    return Outcome(family, sides, merged[0].theta, num_sealed, num_averaged, shares.count(0))

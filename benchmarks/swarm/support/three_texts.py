@@ -20,10 +20,11 @@ from benchmarks.swarm.support.emulation import LATENCY_STEPS, Swarm, make_member
 from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text
 from benchmarks.swarm.support.together import start_together
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
+from spikemesh.lm.family import Family
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.registry import read_family
 from spikemesh.lm.train import evaluate_loss
-from spikemesh.models.loading import read_model_config
-from spikemesh.models.spiking.model import ModelConfig, SpikingLM
+from spikemesh.lm.train.evaluation import load_on_cpu
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
@@ -52,16 +53,15 @@ class ThreeTexts:
 
     def emulate(self, *, is_mixed: bool, slowdown: float) -> float:
         """Return the final loss of an emulated swarm."""
-        config, train_config, outer_config = PRESET
-        model = initialize_on_text(config, self._mixed[0], train_config.seq_len)
-        task = Task(model, self._corpora[0], train_config, outer_config)
+        family, theta0 = initialize_on_text(PRESET, self._mixed[0])
+        task = Task(family, theta0, self._corpora[0], PRESET.train, PRESET.outer)
         texts = self._mixed if is_mixed else self._sources
         workers = [task.make_worker(text, index) for index, text in enumerate(texts)]
-        volunteers = make_members(workers, train_config.inner_steps)
+        volunteers = make_members(workers, PRESET.train.inner_steps)
         volunteers[0].step_duration *= slowdown
         swarm = Swarm(task.theta0, volunteers, latency=LATENCY_STEPS)
-        swarm.run(train_config)
-        return self._score(model.config, swarm.theta)
+        swarm.run(PRESET.train)
+        return self._score(family, swarm.theta)
 
     def run_processes(self, slowdown: float) -> tuple[float, list[int]]:
         """Return the final loss of three `spikemesh join` processes, and each one's number of updates."""
@@ -79,16 +79,16 @@ class ThreeTexts:
                 start_together(volunteers)
                 _slow_down_until_done(volunteers, slowdown)
             merged = read_merged_weights(volunteers[0].folder.path)
-            config = read_model_config(volunteers[0].folder.read_genesis())
-            return self._score(config, merged.theta), sorted(merged.records.counts.values())
+            family = read_family(volunteers[0].folder.read_genesis())
+            return self._score(family, merged.theta), sorted(merged.records.counts.values())
 
-    def _score(self, config: ModelConfig, theta: Floats) -> float:
+    def _score(self, family: Family, theta: Floats) -> float:
         """Return the mean held-out loss on the three sources, in bits per byte."""
-        model = SpikingLM.from_flat(config, theta)
+        model = load_on_cpu(family, theta)
         seq_len = PRESET.train.seq_len
         losses = []
         for corpus in self._corpora:
-            text = TokenizedText(corpus.held_out_text, config.tokenizer)
+            text = TokenizedText(corpus.held_out_text, family.tokenizer)
             num_sequences = HELD_OUT_BYTES // text.estimate_bytes(seq_len)
             rows = take_eval_sequences(text, num_sequences=num_sequences, seq_len=seq_len)
             losses.append(nats_to_bits(evaluate_loss(model, rows)))
