@@ -22,11 +22,11 @@ import numpy as np
 from blake3 import blake3
 from safetensors.numpy import load_file, save_file
 
-from spikemesh.lm.create import create_run_from_model
+from spikemesh.lm.create import write_weights_blob
 from spikemesh.lm.presets import load_preset
-from spikemesh.models.inheritance import PretrainedModel
-from spikemesh.models.loading import read_model_config
+from spikemesh.models.spiking.inference.check import compute_runtime_losses
 from spikemesh.models.spiking.model import ModelWeights
+from spikemesh.run.create import write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_proof, sign_record
@@ -63,10 +63,19 @@ def list_package_sources() -> set[str]:
 
 
 def create_random_run(folder: RunFolder) -> None:
+    """Write a run without torch. Its reference losses come from the C runtime."""
     preset = load_preset("tiny")
     theta = np.random.default_rng(0).uniform(-1, 1, preset.model.layout.num_parameters).astype(np.float32)
-    model = PretrainedModel(ModelWeights.from_flat(preset.model, theta), preset.train, preset.outer, "tiny")
-    create_run_from_model(folder, model, name="smoke")
+    tensors = ModelWeights.from_flat(preset.model, theta).tensors.items()
+    description = {
+        "architecture": preset.family.name,
+        "model": preset.model.to_dict(),
+        "train": preset.train.to_dict(),
+        "outer": preset.outer.to_dict(),
+        "tensors": preset.family.tensors,
+        "reference_losses": tuple(compute_runtime_losses(preset.family).ravel().tolist()),
+    }
+    write_run_folder(folder, "smoke", description, lambda store: write_weights_blob(store, preset.family, tensors), {})
 
 
 def add_update(folder: RunFolder, seed: int) -> None:
@@ -194,7 +203,7 @@ def check_training() -> None:
     run_command(
         "init", folder.path, "--preset", "tiny", "--set", "model.vocab_size=320", "--tokens", "1536", "--data", TEXT
     )
-    assert read_model_config(folder.read_genesis()).merges, "no tokenizer was learned"
+    assert folder.read_genesis().model["merges"], "no tokenizer was learned"
     initial_loss = measure_bits_per_byte(folder.path)
     with run_node(folder, train=True):
         wait_until(lambda: count_updates(folder) == 3, "three rounds of training")

@@ -139,7 +139,8 @@ LAYERS: Mapping[str, Layer] = {
     "models.spiking.pretrained": _layer("the shipped model is only a file", ""),
     "models.spiking.model": _layer(
         "a model needs no network, and no file but its own",
-        f"{UTILS} kernels swarm.codec diloco.outer lm lm.tokenizer models.spiking.layers models.spiking.pretrained",
+        f"{UTILS} kernels swarm.codec diloco.outer lm lm.tokenizer lm.train "
+        "models.spiking.layers models.spiking.pretrained",
         "numpy torch msgspec",
     ),
     "models.spiking.inference": _layer(
@@ -155,6 +156,7 @@ LAYERS: Mapping[str, Layer] = {
         "the modules of lm know a model only as a family, and display nothing",
         f"{BELOW_LM} {LM} lm.train",
         "numpy msgspec blake3 torch",
+        "safetensors",
     ),
     "lm.train": _layer(
         "training knows a model only as a family, a dataset only as batches, and nothing of peers",

@@ -20,16 +20,18 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import read_validation_set
 from spikemesh.lm.evaluator import open_eval_text
+from spikemesh.lm.family import load_module
 from spikemesh.lm.pooling import build_pooling_model, make_pooling_model
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import Trainer, evaluate_loss
-from spikemesh.lm.train.step import next_token_loss
-from spikemesh.models.spiking.model import SpikingLM, initialize
+from spikemesh.lm.train.step import next_token_nats
+from spikemesh.models.spiking.model import initialize
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import Vector
 from tests.hang import HANG_S
+from tests.lm.train.reference import on_device
 
 TINY = load_preset("tiny")
 TEXT = np.frombuffer(Path(subprocess.__file__).read_bytes(), np.uint8)
@@ -70,8 +72,8 @@ def test_gradient_and_losses_are_those_of_training(theta: Vector) -> None:
     samples = Samples()
     pooling = build_pooling_model(TINY, samples)
     gradient = pooling.compute_gradient(theta)
-    model = SpikingLM.from_flat(TINY.model, theta)
-    next_token_loss(model, torch.from_numpy(samples.last))[0].backward()
+    model = load_module(TINY.family, theta)
+    next_token_nats(model, torch.from_numpy(samples.last))[0].mean().backward()
     expected = torch.cat([values.grad.flatten() for _, values in sorted(model.named_parameters())]).numpy()
 
     before, after = pooling.compare_losses([theta, theta])
@@ -79,7 +81,7 @@ def test_gradient_and_losses_are_those_of_training(theta: Vector) -> None:
     np.testing.assert_allclose(gradient[:], expected, atol=1e-4 * np.abs(expected).max())
     assert len(set(before)) > 1 and np.array_equal(before, after)
     before, _ = pooling.compare_losses([theta, theta])
-    assert before.mean() == pytest.approx(evaluate_loss(model, samples.last), rel=1e-4)
+    assert before.mean() == pytest.approx(evaluate_loss(on_device(model), samples.last), rel=1e-4)
 
 
 def test_training_scores_well_and_its_reverse_badly(theta: Vector) -> None:

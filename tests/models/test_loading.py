@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import spikemesh
-from spikemesh.errors import InvalidData
+from spikemesh.errors import ModelMismatch
 from spikemesh.lm.presets import load_preset
 from spikemesh.models.loading import read_model_config
 from spikemesh.run.folder import RunFolder
@@ -19,7 +19,7 @@ def test_genesis_whose_tensors_do_not_match_its_config_is_rejected(tmp_path: Pat
     spikemesh.create(tmp_path, preset="tiny")
     genesis = RunFolder(tmp_path).read_genesis()
     assert read_model_config(genesis) == load_preset("tiny").model
-    with pytest.raises(InvalidData, match="does not match its model config"):
+    with pytest.raises(ModelMismatch, match="tensor layout does not match"):
         read_model_config(replace(genesis, model={**genesis.model, "density": 0.5}))
 
 

@@ -8,6 +8,7 @@ from benchmarks.model.quality_parts.corpora import Stories
 from benchmarks.model.quality_parts.lab import prepare_process
 from benchmarks.model.support.short_training import train
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.family import load_module
 from spikemesh.lm.registry import read_family
 from spikemesh.lm.train import TrainConfig
 from spikemesh.models.evaluation import evaluate
@@ -25,7 +26,8 @@ def train_centralized(run: Path, stories: Path, num_tokens: int, batch_factor: i
     # With rounds of one step, the budget is not rounded up any further.
     config = config.replace(batch_size=batch_factor * config.batch_size, budget_tokens=num_tokens, inner_steps=1)
     tensors = read_initial_tensors(run, genesis, [INITIAL_WEIGHTS_KEY])
-    model = SpikingLM.from_flat(read_family(genesis).config, tensors[INITIAL_WEIGHTS_KEY])
+    model = load_module(read_family(genesis), tensors[INITIAL_WEIGHTS_KEY])
+    assert isinstance(model, SpikingLM)
     text = ConcatenatedText(Stories(stories).read("train"))
     train(model, text, config, seed=0)
     path = run.with_name(f"centralized{batch_factor}.safetensors")

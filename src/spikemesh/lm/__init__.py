@@ -10,6 +10,7 @@ Its text and its training:
     tokenizer: What a tokenizer must do, and our byte-level BPE.
     data: Datasets, and batches of their tokens.
     train: The training step, the choice of the device, and the inner loop.
+    scoring, sampling: Add up the loss on documents, and generate text.
 
 A run:
     create: Writes a new run.

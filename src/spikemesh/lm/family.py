@@ -10,10 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 
 import numpy as np
-from msgspec import Meta
+from msgspec import Meta, json
 
 from spikemesh.errors import InvalidData
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, MAX_VOCAB_SIZE, TextTokenizer, Tokenizer, parse_tokenizer
@@ -172,6 +173,25 @@ class Family(ABC):
         """Yield warnings about the metrics of a step."""
         yield from ()
 
+    def export(self, theta: Vector, out: Path) -> None:
+        """Save the model with the weights `theta` [A] in the empty folder `out`, for `spikemesh export`.
+
+        By default, `model.safetensors` has the state dict of the module, `config.json` has the fields of `Config`, and
+        `tokenizer.json` describes our BPE tokenizer to the library `tokenizers`.
+        """
+        import torch
+        from safetensors.torch import save
+
+        from spikemesh.lm.tokenizer.library import describe_tokenizer
+
+        # `load_state_dict` needs a tied tensor under each of its names, and safetensors refuses shared memory.
+        state = load_module(self, theta).state_dict()
+        state = {name: values.clone(memory_format=torch.contiguous_format) for name, values in state.items()}
+        (out / "model.safetensors").write_bytes(save(state, {"format": "pt"}))
+        (out / "config.json").write_bytes(json.format(json.encode(self.config.to_dict())))
+        if isinstance(self.tokenizer, Tokenizer):
+            (out / "tokenizer.json").write_bytes(json.encode(describe_tokenizer(self.tokenizer)))
+
     # --- What follows from the module. A family replaces these only if it is too large to build, or has own kernels.
 
     @cached_property
@@ -257,6 +277,14 @@ def list_lr_multipliers(family: Family, train: TrainConfig) -> list[LrMultiplier
     return multipliers
 
 
+def build_module(family: Family) -> nn.Module:
+    """Call `family.build` in a process whose other threads may be running modules."""
+    from spikemesh.lm.train.modules import MODULE_LOCK
+
+    with MODULE_LOCK:
+        return family.build()
+
+
 def load_module(family: Family, theta: Vector) -> nn.Module:
     """Build the module with the untrusted weights `theta` [A], which are read in slices and so may be on disk.
 
@@ -270,6 +298,6 @@ def load_module(family: Family, theta: Vector) -> nn.Module:
         raise InvalidData(f"expected {size} float32 weights, got {theta.dtype} of shape {theta.shape[:4]}")
     if not is_finite(theta):
         raise InvalidData("expected finite weights, got an infinity or NaN")
-    module = family.build()
+    module = build_module(family)
     ParameterVector(module).copy_(theta)
     return module

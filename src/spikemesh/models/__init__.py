@@ -6,5 +6,5 @@ transformers: Any causal language model of the Hugging Face library.
 model_functions: What a node needs from its model, even if it does not train.
 loading: Reads a model from a file or a run's folder.
 new_run, inheritance: Create a run from a family, from a trained model or from an earlier run.
-generation, evaluation: Sample text, and score a dataset.
+generation, evaluation, export: Sample text, score a dataset, and save a model for other tools.
 """

@@ -10,16 +10,15 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from spikemesh.errors import DataError
+from spikemesh.errors import DataError, missing_packages
 from spikemesh.lm.data import DocumentStream
-from spikemesh.models.loading import find_source_run, read_model, read_model_and_run
+from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import nats_to_bits
 
 if TYPE_CHECKING:
-    from spikemesh.models.spiking.model import ModelWeights
     from spikemesh.models.spiking.model.quantization import WeightFormat
     from spikemesh.run.handle import Run
 
@@ -61,9 +60,12 @@ def evaluate(
     quantize: Literal["int8", "int4"] | None = None,
     progress: Progress = SILENT,
 ) -> Evaluation:
-    """Measure a model's loss on every byte of a dataset, without importing torch.
+    """Measure a model's loss on every byte of a dataset.
 
-    Nothing is held out or deduplicated, so pass text that the model was not trained on. The model's state is carried
+    A run is scored with its torch module. A model file needs no torch, and neither does a run of the built-in spiking
+    model: the C runtime then scores it. A model that is not recurrent reads `train.seq_len` tokens at a time.
+
+    Nothing is held out or deduplicated, so pass text that the model was not trained on. A recurrent state is carried
     through each document (a row of a table, or up to 1 MiB of a text file) and reset between documents.
     A document's first token is predicted from the end-of-text token, and its end is not scored. The text need not fit
     in memory.
@@ -73,12 +75,13 @@ def evaluate(
         data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
             validation split. None scores the validation set of the run `source`, exactly as its sealers do.
         column: The column of a table that holds the text or the chat turns.
-        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None does not round them.
+        quantize: `"int8"` or `"int4"` to round a spiking model's weights to 8 or 4 bits. None does not round them.
         progress: Receives progress updates.
 
     Raises:
         DataError: If `data` contains no usable text, or if it is None and `source` has no validation set.
         TicketError: If `source` is neither a file nor a run's folder.
+        ModelMismatch: If this machine has no code for the run's model, or if that model cannot be quantized.
         InvalidData: If the file does not contain a spikemesh model.
 
     Example:
@@ -93,40 +96,43 @@ def evaluate(
     check_dataset_exists(data)
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
-    if data is None:
-        return _evaluate_run(path, quantize or "float", progress)
-    weights = read_model(path, quantize or "float")
-    documents = DocumentStream(data, column, progress)
-    return evaluate_weights(weights, documents, quantize or "float", progress)
+    return evaluate_model(SavedModel(path), data, column, quantize or "float", progress)
 
 
-def evaluate_weights(
-    weights: ModelWeights, documents: DocumentStream, weight_format: WeightFormat = "float", progress: Progress = SILENT
+def evaluate_model(
+    model: SavedModel, data: str | Path | None, column: str, weight_format: WeightFormat, progress: Progress
 ) -> Evaluation:
-    """Measure the loss of a model that is already loaded. See `evaluate`."""
-    runtime = Runtime(weights, weight_format=weight_format)
-    progress.begin("scoring", documents.num_bytes)
-    evaluation = _evaluate_documents(runtime, documents, progress)
-    return msgspec.structs.replace(evaluation, skipped=documents.skipped)
-
-
-def _evaluate_run(source: Path, weight_format: WeightFormat, progress: Progress) -> Evaluation:
-    """Score a run's folder or restore point on the run's validation set."""
-    folder = find_source_run(source)
-    if folder is None:
-        raise DataError(f"{source} is a model file, which has no validation set.", hint="Pass a dataset (--data).")
+    """Measure the loss of a model that is already open. See `evaluate`."""
+    if data is not None:
+        stream = DocumentStream(data, column, progress)
+        evaluation = _evaluate_documents(model, stream, stream.num_bytes, weight_format, progress)
+        return msgspec.structs.replace(evaluation, skipped=stream.skipped)
+    if model.folder is None or model.genesis is None:
+        raise DataError(
+            f"{model.source} is a model file, which has no validation set.", hint="Pass a dataset (--data)."
+        )
     from spikemesh.lm.validation import load_validation_set  # This is slow to import.
 
-    documents = load_validation_set(folder.read_genesis(), folder)
-    weights, merged = read_model_and_run(source)
-    assert merged is not None
-    runtime = Runtime(weights, weight_format=weight_format)
-    progress.begin("scoring", sum(map(len, documents)))
-    return msgspec.structs.replace(_evaluate_documents(runtime, documents, progress), digest=merged.digest.hex())
+    documents = load_validation_set(model.genesis, model.folder)
+    evaluation = _evaluate_documents(model, documents, sum(map(len, documents)), weight_format, progress)
+    return msgspec.structs.replace(evaluation, digest=model.merged.digest.hex())
 
 
-def _evaluate_documents(runtime: Runtime, documents: Iterable[bytes], progress: Progress) -> Evaluation:
-    score = score_documents(runtime, documents, progress)
+def _evaluate_documents(
+    model: SavedModel, documents: Iterable[bytes], num_bytes: int, weight_format: WeightFormat, progress: Progress
+) -> Evaluation:
+    # A sealer scores with the module, and the C runtime would round differently.
+    prefers_runtime = model.genesis is None or missing_packages("train")
+    if weight_format != "float" or (prefers_runtime and model.fits_runtime):
+        runtime = Runtime(model.read_runtime_weights("quantizing", weight_format), weight_format=weight_format)
+        progress.begin("scoring", num_bytes)
+        score = score_documents(runtime, documents, progress)
+    else:
+        on_cpu = model.load_on_cpu()
+        from spikemesh.lm.train.evaluation import score_documents as score_with_module
+
+        progress.begin("scoring", num_bytes)
+        score = score_with_module(on_cpu, documents, seq_len=model.seq_len, progress=progress)
     nats_per_word = score.total_nats / score.num_words if score.num_words else math.inf
     return Evaluation(
         bits_per_byte=nats_to_bits(score.total_nats / score.num_bytes),

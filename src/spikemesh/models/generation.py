@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT, find_model
 
 if TYPE_CHECKING:
@@ -31,7 +33,8 @@ def generate(
     """Generate a continuation of `prompt` from a run's merged model or from a model file.
 
     The model predicts one token at a time, and stops early if it samples the end-of-text token. The prompt may end in a
-    blank or within a word. Generation imports neither torch nor `tokenizers`.
+    blank or within a word. The built-in spiking model needs neither torch nor `tokenizers`. Any other runs as a torch
+    module, and sees the last `train.seq_len` tokens unless it is recurrent.
 
     Args:
         source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
@@ -42,7 +45,7 @@ def generate(
         top_p: Of those tokens, sample only from the smallest set whose total probability reaches `top_p`.
         stop: One or more strings that end generation. The string that ended it is not included in the output.
         seed: The random seed. The same seed gives the same text.
-        quantize: `"int8"` or `"int4"` to round the weights to 8 or 4 bits. None keeps them in float32.
+        quantize: `"int8"` or `"int4"` to round a spiking model's weights to 8 or 4 bits. None keeps them in float32.
 
     Returns:
         The generated text, without the prompt. It ends with a whole character.
@@ -57,19 +60,15 @@ def generate(
         >>> text == spikemesh.generate(spikemesh.open("runs/mine"), "def ", num_bytes=20)
         True
     """
-    from spikemesh.models.loading import read_model
-    from spikemesh.models.spiking.inference import Runtime, sample
-    from spikemesh.models.spiking.inference.sampling import check_sampling_options
+    from spikemesh.lm.sampling import check_sampling_options
 
     if quantize not in ("int8", "int4", None):
         raise ValueError(f"quantize must be 'int8', 'int4' or None, got {quantize!r}")
     stops = [text.encode() for text in ((stop,) if isinstance(stop, str) else stop)]
     check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stops)
-    weight_format: WeightFormat = quantize or "float"
-    runtime = Runtime(read_model(_get_path(source), weight_format), weight_format=weight_format)
     prompt_bytes = encode_prompt(prompt, _get_path(source))
-    output = sample(
-        runtime,
+    generator = load_generator(SavedModel(_get_path(source)), quantize or "float")
+    output = generator.sample(
         prompt_bytes,
         num_bytes=num_bytes,
         temperature=temperature,
@@ -79,6 +78,28 @@ def generate(
         stop=stops,
     )
     return bytes(output).decode(errors="replace")
+
+
+class TextGenerator(NamedTuple):
+    """A model that is ready to continue one prompt after another."""
+
+    sample: Callable[..., Iterator[int]]
+    """See `ModuleSampler.sample`."""
+    count_tokens: Callable[[], int]
+    """Returns a number that grows by one with each generated token."""
+
+
+def load_generator(model: SavedModel, weight_format: WeightFormat = "float") -> TextGenerator:
+    """Load a model into the C runtime if that computes it, and otherwise into its torch module."""
+    from spikemesh.lm.sampling import ModuleSampler
+    from spikemesh.models.spiking.inference import Runtime, sample
+
+    if weight_format == "float" and not model.fits_runtime:
+        sampler = ModuleSampler(model.load_on_cpu(), model.seq_len)
+        return TextGenerator(sampler.sample, lambda: sampler.num_sampled_tokens)
+    weights = model.read_runtime_weights("quantizing", weight_format)
+    session = Runtime(weights, weight_format=weight_format).new_session()
+    return TextGenerator(partial(sample, session), lambda: session.statistics.num_steps)
 
 
 def watch(
@@ -103,6 +124,7 @@ def watch(
 
     Raises:
         ValueError: If the prompt and the generated text together exceed 1,000 bytes.
+        ModelMismatch: If the model is not the built-in spiking model.
         TicketError: If `source` is neither a file nor a run's folder.
         InvalidData: If the file does not contain a spikemesh model.
 
@@ -112,15 +134,15 @@ def watch(
         >>> all(len(spikes) == len(trace.tokens) for spikes in trace.spikes.values())
         True
     """
-    from spikemesh.models.loading import read_model
-    from spikemesh.models.spiking.inference.sampling import check_sampling_options
+    from spikemesh.lm.sampling import check_sampling_options
     from spikemesh.models.spiking.inference.watch import check_length
     from spikemesh.models.spiking.inference.watch import watch as record
 
     prompt_bytes = encode_prompt(prompt, _get_path(source))
     check_sampling_options(num_bytes=num_bytes, temperature=temperature)
     check_length(prompt_bytes, num_bytes)
-    return record(read_model(_get_path(source)), prompt_bytes, num_bytes=num_bytes, temperature=temperature, seed=seed)
+    weights = SavedModel(_get_path(source)).read_runtime_weights("watching spikes")
+    return record(weights, prompt_bytes, num_bytes=num_bytes, temperature=temperature, seed=seed)
 
 
 def encode_prompt(prompt: str | bytes | None, source: Path) -> bytes:

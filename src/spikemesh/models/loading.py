@@ -1,30 +1,34 @@
-"""Load a spiking model from whatever source a user names, for generating, evaluating, exporting or fine-tuning.
+"""Load a model from whatever source a user names, for generating, evaluating, exporting or fine-tuning.
 
-A model file is read by `model.file_format`. A run's folder holds no such file: the config comes from its *genesis* (the
+Only the spiking family has model files. A run's folder holds no such file: the config comes from its *genesis* (the
 run's immutable definition), and the weights are computed from its updates. A *restore point* is an older model of a
 run, which a node keeps as a .zip file in its folder.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+import sys
+from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import numpy.typing as npt
-
-from spikemesh.errors import ModelMismatch, TicketError
+from spikemesh.errors import ModelMismatch, TicketError, require_extras
 from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.swarm.crdt import Genesis
 
 if TYPE_CHECKING:
-    from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM
+    from torch import nn
+
+    from spikemesh.lm.family import Family
+    from spikemesh.lm.train.step import DeviceModel
+    from spikemesh.models.spiking.model import ModelConfig, ModelWeights
     from spikemesh.models.spiking.model.quantization import WeightFormat
     from spikemesh.run.folder import RunFolder
     from spikemesh.run.merged_weights import MergedWeights
 
-Tensors = Mapping[str, npt.NDArray[Any]]
+log = logging.getLogger(__name__)
 
 ARCHITECTURE = "spiking"
 """`Genesis.architecture` of a run that trains the spiking language model."""
@@ -34,7 +38,7 @@ def read_model_config(genesis: Genesis) -> ModelConfig:
     """Return a run's model config.
 
     Raises:
-        ModelMismatch: If the run trains a user's own model through `attach`, and so has no such config.
+        ModelMismatch: If the run does not train the spiking model.
         InvalidData: If this version of spikemesh cannot build the model.
     """
     from spikemesh.lm.registry import read_family
@@ -54,36 +58,105 @@ def is_run_folder(source: Path) -> bool:
     return source.is_dir() and ((source / "genesis.msgpack").exists() or not (source / MODEL_FILE_NAME).exists())
 
 
-def read_model(source: Path, weight_format: WeightFormat = "float") -> ModelWeights:
-    """Read a model's config and tensors without importing torch.
+class SavedModel:
+    """A model of any family on disk. A run's weights are computed only once they are needed.
 
     Args:
         source: A run's folder, one of its restore points, a model file, a folder that holds `model.safetensors`, or the
             name of the shipped model.
-        weight_format: The format to which the caller will quantize the model. It is only checked here.
 
     Raises:
         TicketError: If `source` is none of these.
+        ModelMismatch: If this machine has no code for the run's model.
         InvalidData: If the file does not contain a spikemesh model.
-        CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
     """
-    weights, _ = read_model_and_run(source)
-    weights.check_quantizable(weight_format)
-    return weights
+
+    def __init__(self, source: Path) -> None:
+        from spikemesh.lm.train.config import TrainConfig
+        from spikemesh.models.spiking.family import SpikingFamily
+
+        self.source = source
+        self.folder = find_source_run(source)
+        self.genesis = None if self.folder is None else self.folder.read_genesis()
+        if self.genesis is None:
+            self.family: Family = SpikingFamily(self.weights.config)
+            self.seq_len = TrainConfig().seq_len
+        else:
+            from spikemesh.lm.registry import read_family  # This is slow to import.
+
+            self.family = read_family(self.genesis)
+            self.seq_len = TrainConfig.from_run(self.genesis.train).seq_len
+
+    @cached_property
+    def merged(self) -> MergedWeights:
+        """The weights of a run, and the updates in them."""
+        from spikemesh.run.merged_weights import read_merged_weights  # This is slow to import.
+
+        return read_merged_weights(self.source)
+
+    @cached_property
+    def weights(self) -> ModelWeights:
+        """The tensors of a spiking model."""
+        from spikemesh.models.spiking.model import ModelWeights, read_model_file
+
+        if self.genesis is None:
+            return read_model_file(find_model(self.source))
+        return ModelWeights.from_flat(read_model_config(self.genesis), self.merged.theta)
+
+    @cached_property
+    def fits_runtime(self) -> bool:
+        """Whether the C runtime computes this model. This never imports torch."""
+        if self.family.name != ARCHITECTURE:
+            return False
+        if self.genesis is None and sys.modules.get("torch") is None:  # There is nothing to compare it with.
+            return True
+        from spikemesh.lm.reference import compute_reference_losses
+        from spikemesh.models.spiking.inference.check import runtime_agrees
+
+        expected = compute_reference_losses(self.family) if self.genesis is None else self.genesis.reference_losses
+        return runtime_agrees(self.family, expected)
+
+    def read_runtime_weights(self, what: str, weight_format: WeightFormat = "float") -> ModelWeights:
+        """Return the weights for a purpose `what` that relies on the equations of the C runtime.
+
+        Raises:
+            ModelMismatch: If the model has other equations.
+            CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
+        """
+        if self.family.name != ARCHITECTURE:
+            raise ModelMismatch(f"{what} needs the built-in spiking model, but the run's family is {self.family.name}.")
+        if not self.fits_runtime:
+            raise ModelMismatch(
+                f"{what} relies on the C runtime, which computes other losses than this model's torch module.",
+                hint="Repeat your edits to the module in runtime/spikemesh.h, and install spikemesh again. "
+                "`spikemesh.open(FOLDER).load_model()` returns a run's weights without that.",
+            )
+        self.weights.check_quantizable(weight_format)
+        return self.weights
+
+    def load_on_cpu(self) -> DeviceModel:
+        """Load the weights into this machine's torch module. Log a warning if they were trained with another."""
+        require_extras("train", what="computing this model")
+        from spikemesh.lm.reference import check_reference
+        from spikemesh.lm.train.evaluation import load_on_cpu
+
+        if self.genesis is None:
+            import numpy as np
+
+            if not self.fits_runtime:
+                log.warning("spikemesh: using the torch module, which has been edited and differs from the C runtime.")
+            tensors = [self.weights.get_floats(tensor.name).ravel() for tensor in self.family.tensors]
+            return load_on_cpu(self.family, np.concatenate(tensors))
+        try:
+            check_reference(self.family, self.genesis)
+        except ModelMismatch as error:
+            log.warning("spikemesh: %s The results here will differ from those of the run's nodes.", error.problem)
+        return load_on_cpu(self.family, self.merged.theta)
 
 
-def read_model_and_run(source: Path) -> tuple[ModelWeights, MergedWeights | None]:
-    """Read a model as `read_model` does. For a run, also return its `MergedWeights`, which list the updates."""
-    from spikemesh.models.spiking.model import ModelWeights, read_model_file
-
-    folder = find_source_run(source)
-    if folder is None:
-        return read_model_file(find_model(source)), None
-    from spikemesh.run.merged_weights import read_merged_weights  # This is slow to import.
-
-    config = read_model_config(folder.read_genesis())
-    merged = read_merged_weights(source)
-    return ModelWeights.from_flat(config, merged.theta), merged
+def read_model(source: Path) -> ModelWeights:
+    """Read a spiking model's config and tensors without importing torch. See `SavedModel`."""
+    return SavedModel(source).weights
 
 
 def find_source_run(source: Path) -> RunFolder | None:
@@ -92,7 +165,7 @@ def find_source_run(source: Path) -> RunFolder | None:
     A command calls this before it checks its output, so that a mistyped `source` is the first thing that it reports.
 
     Raises:
-        TicketError: If `source` is none of the things that `read_model` accepts.
+        TicketError: If `source` is none of the things that `SavedModel` accepts.
         ModelMismatch: If `source` is the folder of another kind of model.
     """
     source = find_model(source)
@@ -119,8 +192,6 @@ def _is_restore_point(source: Path) -> bool:
     return is_restore_point(source)
 
 
-def load_model_file(path: Path) -> SpikingLM:
-    """Load a model file or a run's folder as a torch module. See `read_model`."""
-    from spikemesh.models.spiking.model import SpikingLM
-
-    return SpikingLM.from_weights(read_model(path))
+def load_model_file(path: Path) -> nn.Module:
+    """Load a model file or a run's folder as a torch module, with dropout turned off. See `SavedModel`."""
+    return SavedModel(path).load_on_cpu().module.eval()

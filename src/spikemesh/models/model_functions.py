@@ -1,19 +1,24 @@
-"""The functions through which a node evaluates, samples and loads the spiking model. Importing them needs no torch.
+"""The functions through which a node evaluates, samples and loads a language model. Importing them needs no torch.
 
 `run` must not import `lm`, so it receives them as `LANGUAGE_MODEL`. The sample is for the dashboard: a short generated
-text, and a *raster* that shows which neurons fired at each of its tokens.
+text, and for the spiking model a *raster* that shows which neurons fired at each of its tokens.
 """
 
 from __future__ import annotations
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
+from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.pooling import make_pooling_model
+from spikemesh.lm.presets import read_preset
+from spikemesh.lm.reference import check_reference
 from spikemesh.lm.registry import has_family
+from spikemesh.lm.sampling import ModuleSampler
 from spikemesh.lm.validation import make_scorer
-from spikemesh.models.loading import load_model_file, read_model_config
+from spikemesh.models.loading import ARCHITECTURE, load_model_file
 from spikemesh.models.spiking.inference.shading import shade_events, spread_indices
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
@@ -22,6 +27,8 @@ from spikemesh.utils.units import BITS_PER_BYTE
 
 NUM_BYTES = 240
 TEMPERATURE = 0.6
+MAX_CONTEXT_TOKENS = 64
+"""A model that is not recurrent reads its context again for each token, and a node that stops waits for its sample."""
 RASTER_TOKENS = 120
 RASTER_NEURONS = 32
 RASTER_LAYERS = 8
@@ -34,11 +41,30 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
     """
+    sample = ModelSample(digest=digest.hex(), num_updates=num_updates, text="", layers=())
+    try:
+        text, layers = _generate(genesis, theta, seed=num_updates)
+    except (ModelMismatch, MissingPackage):
+        return replace(sample, has_code=False)
+    return replace(sample, text=text.decode(errors="replace"), layers=tuple(layers))
+
+
+def _generate(genesis: Genesis, theta: npt.NDArray[np.float32], *, seed: int) -> tuple[bytes, list[LayerActivity]]:
+    from spikemesh.models.spiking.inference.check import runtime_agrees
     from spikemesh.models.spiking.inference.watch import watch
     from spikemesh.models.spiking.model import ModelWeights
 
-    weights = ModelWeights.from_flat(read_model_config(genesis), theta)
-    trace = watch(weights, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=num_updates)
+    preset = read_preset(genesis)
+    family = preset.family
+    if family.name != ARCHITECTURE or not runtime_agrees(family, genesis.reference_losses):
+        check_reference(family, genesis)
+        from spikemesh.lm.train.evaluation import load_on_cpu
+
+        sampler = ModuleSampler(load_on_cpu(family, theta), min(preset.train.seq_len, MAX_CONTEXT_TOKENS))
+        return bytes(sampler.sample(b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=seed)), []
+
+    weights = ModelWeights.from_flat(family.config, theta)
+    trace = watch(weights, b"", num_bytes=NUM_BYTES, temperature=TEMPERATURE, seed=seed)
     names = list(trace.spikes)
     layers = []
     for index in spread_indices(len(names), RASTER_LAYERS):
@@ -49,8 +75,7 @@ def sample_model(genesis: Genesis, theta: npt.NDArray[np.float32], digest: bytes
         digits = shade_events(levels)[:RASTER_TOKENS, neurons] + ord("0")
         raster = tuple(neuron.tobytes().decode() for neuron in digits.T)
         layers.append(LayerActivity(name=name, num_neurons=levels.shape[1], rate=trace.rates[name], raster=raster))
-    text = trace.text.decode(errors="replace")
-    return ModelSample(digest=digest.hex(), num_updates=num_updates, text=text, layers=tuple(layers))
+    return trace.text, layers
 
 
 LANGUAGE_MODEL = ModelFunctions(

@@ -149,7 +149,10 @@ class Run:
         return release_pins(self.path)
 
     def load_model(self) -> Any:
-        """Return the run's current merged model as a new `SpikingLM`. This also works while a node is training."""
+        """Return the run's current merged model in evaluation mode. This also works while a node is training.
+
+        It is a new module from `Family.build`, which for the default family is a `SpikingLM`.
+        """
         require_extras("train", what="load_model")
         if self._model.load is None:
             hint = f"Save its weights with `spikemesh export {quote_path(self.path)} -o model.safetensors`."

@@ -20,7 +20,7 @@ from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_NAME, SHIPPED_PROMPT, find_model
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-CARD = Path(__file__).parents[2] / "docs" / "reference" / "storybook.md"
+CARD = Path(__file__).parents[3] / "docs" / "reference" / "storybook.md"
 SAMPLES = CARD.with_name("storybook-samples.toml")
 SAMPLE_BYTES = 1000
 STORY = (

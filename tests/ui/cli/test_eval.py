@@ -22,7 +22,7 @@ from spikemesh.lm.data import DocumentStream, formats
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.models.evaluation import Evaluation
-from spikemesh.models.loading import load_model_file, read_model
+from spikemesh.models.loading import SavedModel, read_model
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.inference.runtime import Session
 from spikemesh.models.spiking.model import ModelConfig, initialize
@@ -52,7 +52,7 @@ def write_rows(path: Path, rows: list[str]) -> Path:
 
 def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> None:
     texts = [TEXT[:600], TEXT[5000:5300]]
-    module = load_model_file(model)
+    module = SavedModel(model).load_on_cpu()
     total_nats = 0.0
     for number, text in enumerate(texts):
         (tmp_path / f"{number}.txt").write_bytes(text)

@@ -18,11 +18,13 @@ from msgspec.structs import replace
 from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
+from spikemesh.lm.registry import FAMILIES_VARIABLE
 from spikemesh.run.monitor.statistics import ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
 from tests.diloco.attached.support import Loop
+from tests.models import tied_family
 from tests.network.lab import PUBLIC_PORT, Lab, both_ways
 from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run
@@ -70,6 +72,22 @@ def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, 
     assert page.locator("#sample").inner_text() and page.locator("#layers canvas").count() > 1
     assert page.locator("img").count() == 0
     check_accessibility(page)
+
+
+def test_another_family_has_text_and_no_spikes(
+    page: Page, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = spikemesh.create(tmp_path / "run", model=tied_family.__file__, data=text).path
+    write_report(folder, tmp_path / "run.html")
+    page.goto((tmp_path / "run.html").as_uri())
+    expect(page.locator("#sample")).to_be_visible()
+    assert not re.search("neuron|raster|spik(?!emesh)", page.locator("body").inner_text(), re.IGNORECASE)
+
+    monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path))
+    write_report(folder, tmp_path / "run.html")
+    page.reload()
+    expect(page.locator("#model-note")).to_contain_text("lacks the code")
+    expect(page.locator("#sample")).to_be_hidden()
 
 
 def test_report_reveals_no_path_and_can_omit_the_sample(finished_run: Path, run: Run, tmp_path: Path) -> None:

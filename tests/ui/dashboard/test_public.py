@@ -32,6 +32,7 @@ from spikemesh.ui.dashboard.public import PublicPage
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 from spikemesh.utils.system.install import format_install_commands
 from tests.hang import wait_until
+from tests.models import tied_family
 from tests.run.moderated import assert_no_secrets, create_tiny_run, join_elsewhere
 from tests.shared import build_once
 from tests.support.dataset_server import serve_dataset
@@ -114,6 +115,20 @@ def test_page_recruits_a_guest_and_reveals_nothing_else(recruited: Path) -> None
     assert set(state) == {"public", "validation_curve", "sample", "frozen_s"}
     assert "canary" not in html and "<img" not in html and HOSTILE_NAME not in html
     assert sys.platform == "win32" or path.stat().st_mode & 0o044, "a web server can read it"
+
+
+@pytest.mark.long
+def test_page_of_another_family_claims_no_spikes(page: Page, folder: RunFolder, text: Path, tmp_path: Path) -> None:
+    with serve_dataset({"a.txt": b"".join(map(Path.read_bytes, sorted(text.iterdir())))}) as server:
+        other = spikemesh.create(
+            tmp_path / "other", model=tied_family.__file__, data=server.get_url("a.txt"), public=True
+        )
+    for name in ("status.json", folder.ticket_path.name):
+        shutil.copy(folder.path / name, other.path)
+    make_page(RunFolder(other.path), tmp_path / "page.html", installer=INSTALLER).write(is_running=True)
+    page.goto((tmp_path / "page.html").as_uri())
+    shown = page.locator("body").inner_text()
+    assert "a language model" in shown and not re.search("spiking|trainable|NaN|undefined", shown + page.title())
 
 
 HOSTS = st.sampled_from(

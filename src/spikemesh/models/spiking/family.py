@@ -151,7 +151,7 @@ class SpikingFamily(Family):
         from spikemesh.models.spiking.model.fused_check import find_fused_problem
 
         try:
-            return find_fused_problem(self.config, torch.device(device), DTYPES[precision])
+            return find_fused_problem(self, torch.device(device), DTYPES[precision])
         except torch.OutOfMemoryError as error:
             problem = "the GPU has no free memory, not even for testing its kernels."
             hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."

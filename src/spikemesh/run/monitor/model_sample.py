@@ -28,10 +28,12 @@ class LayerActivity(msgspec.Struct, frozen=True, kw_only=True):
 class ModelSample(msgspec.Struct, frozen=True, kw_only=True):
     """Text from the merged model with this digest and number of updates. The text is untrusted.
 
-    `layers` has only a few evenly spaced layers of a deep model.
+    `layers` has only a few evenly spaced layers of a deep model, and none unless the C runtime has computed it.
+    `has_code` is False if there is no text because this machine cannot compute the run's model.
     """
 
     digest: str
     num_updates: int
     text: str
     layers: tuple[LayerActivity, ...]
+    has_code: bool = True

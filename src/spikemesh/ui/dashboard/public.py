@@ -59,14 +59,16 @@ class PublicPage:
         genesis = folder.read_genesis()
         dataset = read_run_dataset(genesis)
         self._join_options = list_guest_options(dataset, config)
+        extras = "hf" if genesis.architecture == "transformers" else ""
         self._description = {
             "run_name": sanitize_line(genesis.name),
+            "family": genesis.architecture,
             "num_weights": read_family(genesis).num_weights,
             "num_parameters": genesis.num_coordinates,
             "dataset": sanitize_line(dataset.name, 200),
             "hub_repo": dataset.hub_repo,
             "usage": estimate_guest_usage(genesis),
-            "install_commands": format_install_commands(config.installer),
+            "install_commands": format_install_commands(config.installer, extras),
         }
 
     def _check(self, config: NodeConfig) -> None:

@@ -14,11 +14,9 @@ import msgspec
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.train import DeviceModel, DevicePlan, bigram_loss, held_out_loss
-from spikemesh.lm.train.evaluation import EVAL_BATCH_SIZE
-from spikemesh.models.loading import load_model_file
-from spikemesh.models.spiking.family import SpikingFamily
-from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.lm.train import bigram_loss, held_out_loss
+from spikemesh.models.generation import load_generator
+from spikemesh.models.loading import SavedModel
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -92,17 +90,18 @@ def evaluate_demo(folder: Path, corpus: Corpus, *, seed: int, progress: Progress
     credit = {name: record_set.count_credit(bytes.fromhex(node.id)) for name, node in nodes.items()}
     update_bytes = sum(len(record.wire) + record.body.delta_bytes for record in records) / len(records)
     download_bytes = sum(n.received_bytes for n in nodes.values()) / sum(n.num_deltas_fetched for n in nodes.values())
-    model = load_model_file(folder / FOUNDER)
+    model = SavedModel(folder / FOUNDER)
     num_parameters = nodes[FOUNDER].num_parameters
     progress.begin("generating a sample", 0)
-    on_cpu = DeviceModel(SpikingFamily(model.config), model, DevicePlan(micro_batch=EVAL_BATCH_SIZE))
-    runtime = Runtime(model.to_weights())
-    sample = generate(runtime, SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
+    on_cpu = model.load_on_cpu()
+    sample = bytes(
+        load_generator(model).sample(SAMPLE_PROMPT, num_bytes=SAMPLE_BYTES, temperature=SAMPLE_TEMPERATURE, seed=seed)
+    )
     return Results(
         seed=seed,
         num_updates=sum(own.num_updates for own in credit.values()),
         num_parameters=num_parameters,
-        density=model.config.layout.density,
+        density=model.family.config.layout.density,
         workers=[
             WorkerResult(
                 name=name,

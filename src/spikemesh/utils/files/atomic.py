@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from spikemesh.errors import StoreError
@@ -59,24 +59,31 @@ def write_file_atomic(path: Path, data: Data, *, private: bool = False, fsync: b
             sync_path(path.parent)
 
 
-def write_folder_atomic(path: Path, files: Mapping[str, Data]) -> None:
-    """Write a folder of `files` durably, and delete any old folder at `path`. Readers never see a partial folder.
+@contextlib.contextmanager
+def write_folder_atomic(path: Path) -> Iterator[Path]:
+    """Yield an empty folder to fill, which then durably replaces `path`. Readers never see a partial folder.
 
     Raises:
         StoreError: The write failed (`StoreFull` if the disk is full). The old folder is left in place.
     """
     remove_abandoned(path)
     temp = temp_path(path)
+    complete = temp_path(path)
     with os_errors("writing", path):
         temp.mkdir()
         try:
             with mark_in_use(temp):
-                for name, data in files.items():
-                    write_file_atomic(temp / name, data)
-            replace_path(temp, path)
+                new = temp / "new"  # `temp` itself holds a lock file.
+                new.mkdir()
+                yield new
+                for written in [*new.rglob("*"), new]:
+                    sync_path(written)
+                rename(new, complete)
+            replace_path(complete, path)
             sync_path(path.parent)
         finally:
             discard_tree(temp)
+            discard_tree(complete)
 
 
 def replace_path(temp: Path, path: Path) -> None:

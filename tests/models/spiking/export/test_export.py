@@ -22,7 +22,7 @@ import spikemesh
 from spikemesh.errors import CheckpointError, ModelMismatch, StoreFull
 from spikemesh.lm.data.listing import DataFile, Hub, Listing
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset
-from spikemesh.models.loading import read_model_and_run
+from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import Measurement, render_card
 from spikemesh.models.spiking.export.export import FILE_NAMES
 from spikemesh.run.folder import RunFolder
@@ -128,8 +128,8 @@ def test_card_of_a_run(run: Run, text: Path, tmp_path: Path) -> None:
 
 def test_card_keeps_a_harmless_name_and_has_no_empty_table(text: Path, tmp_path: Path) -> None:
     name = 'R&D "Tiny" <b> [a](b)'
-    weights, merged = read_model_and_run(create_tiny_run(tmp_path / "run", text, name=name).path)
-    card = render_card(weights, merged, Measurement("`|\u202e", spikemesh.evaluate(tmp_path / "run", text)))
+    model = SavedModel(create_tiny_run(tmp_path / "run", text, name=name).path)
+    card = render_card(model.weights, model.merged, Measurement("`|\u202e", spikemesh.evaluate(tmp_path / "run", text)))
     _, front_matter, body = card.split("---\n", 2)
     assert yaml.safe_load(front_matter)["model-index"][0]["name"] == name and f"# `{name}`" in body
     assert not {"a", "b"} & set(re.findall(r"<(\w+)", MarkdownIt("commonmark").render(card)))
@@ -142,11 +142,11 @@ def test_card_links_a_hub_dataset_and_omits_banned_workers(text: Path, tmp_path:
     add_update(folder, 1, make_noise(folder, 1e-2, 1), name="ada", num_tokens=500)
     banned = add_update(folder, 2, make_noise(folder, 1e-2, 2), name="mallory", num_tokens=500)
     handle.ban(banned.body.signer.hex())
-    weights, merged = read_model_and_run(handle.path)
-    assert merged is not None
+    model = SavedModel(handle.path)
+    merged = model.merged
     listing = Listing(origin=Hub("owner/name", "0" * 40), column="text", train=(DataFile("x.txt", 1),))
     genesis = msgspec.structs.replace(merged.genesis, dataset=encode_run_dataset(RunDataset(source=listing)))
-    _, front_matter, body = render_card(weights, merged._replace(genesis=genesis), None).split("---\n", 2)
+    _, front_matter, body = render_card(model.weights, merged._replace(genesis=genesis), None).split("---\n", 2)
     assert yaml.safe_load(front_matter)["datasets"] == ["owner/name"]
     assert "(https://huggingface.co/datasets/owner/name)" in body and "license applies" in body
     assert "`ada`" in body and "mallory" not in body

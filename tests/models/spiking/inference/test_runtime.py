@@ -6,7 +6,6 @@ import argparse
 import mmap
 import subprocess
 import sys
-import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -18,21 +17,21 @@ import torch
 
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import native
-from spikemesh.lm.plan.size import estimate_session_bytes
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import TrainConfig, evaluate_loss, make_optimizer
+from spikemesh.lm.train import TrainConfig, evaluate_loss
+from spikemesh.lm.train.step import Batch, TrainingStep
 from spikemesh.models.spiking.inference import Runtime, generate, score_documents
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.layers.copy_head import CopyHead
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM, initialize
 from spikemesh.models.spiking.model.layout import EMBEDDING
 from spikemesh.models.spiking.model.quantization import QuantizedTensor, WeightFormat
-from spikemesh.models.spiking.model.runtime_file import build_runtime_file, map_flat_weights
-from spikemesh.utils.progress import SILENT
+from spikemesh.models.spiking.model.runtime_file import build_runtime_file
+from spikemesh.models.spiking.size import estimate_session_bytes
 from tests.hang import HANG_S
 from tests.kernels.implementations import COMPILED, using
-from tests.lm.train.reference import train_step
+from tests.lm.train.reference import on_device
 from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_constant_model
 from tests.models.spiking.inference.reference import (
     assert_runtime_matches_torch,
@@ -159,12 +158,12 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     tokens = config.tokenizer.encode(TEXT.tobytes())
     model = initialize(config, tokens[: 16 * 64].reshape(16, 64), seed=0)
     train_config = TrainConfig(warmup_steps=2, batch_size=8, seq_len=48)
-    optimizer = make_optimizer(model, train_config)
+    step = TrainingStep(on_device(model), train_config)
     rng = np.random.default_rng(0)
     for lr in train_config.iter_lrs(40):
         starts = rng.integers(0, len(tokens) - 50, train_config.batch_size)
         sequences = tokens[starts[:, None] + np.arange(train_config.seq_len + 1)]
-        train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config)
+        step.run(Batch(torch.from_numpy(sequences)), lr)
     return model
 
 
@@ -207,7 +206,7 @@ def test_loss_matches_torch_and_quantization_costs_little(trained: SpikingLM) ->
     tokenizer = trained.config.tokenizer
     documents = [TEXT[start : start + 64].tobytes() for start in range(10_000, 10_000 + 40 * 64, 64)]
     sequences = [np.array([[END_OF_TEXT, *tokenizer.encode(document)]]) for document in documents]
-    expected = np.mean([evaluate_loss(trained, sequence) for sequence in sequences])
+    expected = np.mean([evaluate_loss(on_device(trained), sequence) for sequence in sequences])
     losses = []
     for weight_format in FORMATS:
         runtime = Runtime(trained.to_weights(), weight_format=weight_format)
@@ -361,20 +360,3 @@ def test_runtime_runs_without_torch_and_tokenizers() -> None:
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr
-
-
-def test_a_flat_vector_runs_without_a_copy_in_memory(tmp_path: Path) -> None:
-    config = load_preset("tiny", {"model.d_model": 1024, "model.d_ff": 2560, "model.density": 1}).model
-    theta = np.random.default_rng(0).random(config.layout.num_parameters, np.float32) - np.float32(0.4)
-    tokens = [5, 6, 7, 5]
-    expected = Runtime(ModelWeights.from_flat(config, theta)).new_session().feed(tokens)
-
-    tracemalloc.start()
-    try:
-        runtime = Runtime(map_flat_weights(config, theta, tmp_path, SILENT))
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < theta.nbytes / 4
-    assert np.isfinite(expected).all()
-    np.testing.assert_array_equal(runtime.new_session().feed(tokens), expected)

@@ -12,10 +12,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from spikemesh.lm.sampling import truncate_at_stop
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
 from spikemesh.models.spiking.inference import Runtime, generate, sample
 from spikemesh.models.spiking.inference.runtime import Sampler
-from spikemesh.models.spiking.inference.sampling import _truncate_at_stop, continue_text, start_text
+from spikemesh.models.spiking.inference.sampling import continue_text, start_text
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from tests.models.spiking.inference.handmade import (
     CUT_CHARACTERS,
@@ -177,7 +178,7 @@ def test_bytes_are_emitted_once_they_cannot_start_a_stop_string(text: bytes, sto
             yield byte
 
     emitted: list[int] = []
-    for byte in _truncate_at_stop(stops, read()):
+    for byte in truncate_at_stop(stops, read()):
         emitted.append(byte)
     ends = [(end, -len(s)) for s in stops for end in range(len(text) + 1) if text[:end].endswith(s)]
     assert bytes(emitted) == (text[: sum(min(ends))] if ends else text)

@@ -201,6 +201,6 @@ def test_surrogate_is_derivative_of_arctangent() -> None:
 
 
 def test_example_in_the_reference_runs() -> None:
-    page = Path(__file__).parents[3] / "docs" / "reference" / "snn.md"
+    page = Path(__file__).parents[4] / "docs" / "reference" / "snn.md"
     failed, attempted = doctest.testfile(str(page), module_relative=False)
     assert attempted > 0 and failed == 0

@@ -13,10 +13,11 @@ from rich.pretty import pretty_repr
 from spikemesh.errors import InvalidData
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.lm.train import TrainConfig, make_optimizer
+from spikemesh.lm.train import TrainConfig
+from spikemesh.lm.train.step import Batch, TrainingStep
 from spikemesh.models.spiking.inference import Runtime, generate
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize, read_model_file
-from tests.lm.train.reference import train_step
+from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG, LIF_CONFIG
 from tests.models.spiking.model.test_init import record_events
 
@@ -26,12 +27,12 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name.endswith("w_in.weight"))
     train_config = TrainConfig()
-    optimizer = make_optimizer(model, train_config)
+    step = TrainingStep(on_device(model), train_config)
     sequences = torch.from_numpy(tokens[:8])
-    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
+    losses = [step.run(Batch(sequences), 0.03).loss for _ in range(20)]
     assert losses[-1] < losses[0] - 0.02
     model.requires_grad_(True)
-    losses = [train_step(model, optimizer, sequences, 0.03, train_config) for _ in range(20)]
+    losses = [step.run(Batch(sequences), 0.03).loss for _ in range(20)]
     assert losses[-1] < losses[0] - 1.5
 
 

@@ -9,12 +9,12 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator
 from torch import Tensor
 
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import DevicePlan, make_optimizer
-from spikemesh.lm.train.step import clip_and_step
+from spikemesh.lm.train import DevicePlan
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelState, SpikeMeter, SpikingLM, initialize
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
@@ -37,7 +37,7 @@ def use_emulator(emulated_t4: None) -> None:
 def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:
     """Return all that a step computes: the loss, the gradients, the spike rates and the carried state."""
     with SpikeMeter(model) as meter:
-        loss, _, state = GradientAccumulator(plan).backward(model, batch)
+        loss, _, state = DeviceModel(SpikingFamily(model.config), model, plan).backward(batch)
     results = {"loss": loss, "rates": torch.tensor([meter.rates[name] for name in model.config.layout.populations])}
     results |= {name: values.grad for name, values in model.named_parameters()}
     if state is not None:
@@ -68,15 +68,14 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
 
 def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: npt.NDArray[np.int64]) -> None:
     """The model is narrow, but has the preset's vocabulary, sparsity, heads and copy window. It trains on 32 tokens."""
-    config, train_config, _ = load_preset("1b", {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256})
-    initial = initialize(config, tokens[:4], seed=3)
+    family, train_config, _ = load_preset("1b", {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256})
+    initial = initialize(family.config, tokens[:4], seed=3)
     batch = Batch(torch.from_numpy(tokens[:8, :5]))
 
     def compute_update(fused: bool) -> dict[str, Tensor]:
         model = deepcopy(initial)
-        optimizer = make_optimizer(model, train_config)
-        _, grad_norm, _ = GradientAccumulator(DevicePlan(micro_batch=8, fused=fused)).backward(model, batch)
-        clip_and_step(model, optimizer, grad_norm, 0.01, train_config)
+        on_device = DeviceModel(family, model, DevicePlan(micro_batch=8, fused=fused))
+        TrainingStep(on_device, train_config).run(batch, 0.01)
         return {name: values.detach() - initial.get_parameter(name) for name, values in model.named_parameters()}
 
     actual = compute_update(fused=True)

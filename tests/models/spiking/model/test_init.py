@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.train.step import next_token_loss
+from spikemesh.lm.train.step import next_token_nats
 from spikemesh.models.spiking.layers import StdpWindow
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM, initialize, iter_initial_tensors
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS
@@ -94,7 +94,8 @@ def test_degenerate_sample_gives_a_trainable_model(
     config: ModelConfig, tokens: npt.NDArray[np.int64], shape: tuple[int, int]
 ) -> None:
     model = initialize(config, np.full(shape, ord("a")), seed=3)
-    loss, _ = next_token_loss(model, torch.from_numpy(tokens[:4]))
+    nats, _ = next_token_nats(model, torch.from_numpy(tokens[:4]))
+    loss = nats.mean()
     loss.backward()
     assert float(loss.detach()) < math.log(config.vocab_size) + 0.5
     for name, parameter in model.named_parameters():

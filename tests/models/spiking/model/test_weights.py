@@ -11,11 +11,13 @@ import torch
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InvalidData
+from spikemesh.lm.family import load_module
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role, SpikingLM
 
 
 def test_flat_vector_round_trips(model: SpikingLM, config: ModelConfig) -> None:
-    restored = SpikingLM.from_flat(config, ParameterVector(model)[:])
+    restored = load_module(SpikingFamily(config), ParameterVector(model)[:])
     torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
@@ -30,9 +32,9 @@ def test_invalid_flat_vector_is_rejected(model: SpikingLM, config: ModelConfig) 
     with_nan[5] = np.nan
     for invalid in (theta[:0], theta[:-1], theta.astype(np.float64), theta[None], with_nan):
         with pytest.raises(InvalidData):
-            SpikingLM.from_flat(config, invalid)
+            load_module(SpikingFamily(config), invalid)
     with pytest.raises(InvalidData):
-        SpikingLM.from_flat(config.replace(d_ff=60), theta)
+        load_module(SpikingFamily(config.replace(d_ff=60)), theta)
 
 
 def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -> None:

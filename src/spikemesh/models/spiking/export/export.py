@@ -6,29 +6,32 @@ The folder must load without spikemesh, so it gets a copy of the source file `mo
 from __future__ import annotations
 
 import json
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.errors import CheckpointError
-from spikemesh.lm.data import DocumentStream
+from spikemesh.errors import CheckpointError, ModelMismatch
+from spikemesh.lm.family import Family
+from spikemesh.lm.reference import losses_agree, make_reference_tokens, make_reference_weights
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME, describe_tokenizer
-from spikemesh.models.evaluation import Evaluation, evaluate_weights
+from spikemesh.models.evaluation import Evaluation, evaluate_model
+from spikemesh.models.export import export_folder, list_destination
 from spikemesh.models.generation import DEFAULT_TEMPERATURE
-from spikemesh.models.loading import find_source_run, read_model_and_run
+from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import Measurement, render_card
+from spikemesh.models.spiking.inference.check import compute_runtime_nats
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role
 from spikemesh.swarm.codec import iter_tensor_file_parts
-from spikemesh.utils.files.atomic import Data, write_folder_atomic
+from spikemesh.utils.files.atomic import Data, write_file_atomic, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.hub import check_dataset_exists, format_location, is_hub_dataset
 from spikemesh.utils.files.os_errors import check_writable, os_errors
 from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
 from spikemesh.utils.progress import SILENT, Progress
-from spikemesh.utils.system.paths import is_same_file
 
 if TYPE_CHECKING:
     from spikemesh.run.handle import Run
@@ -65,15 +68,15 @@ def export_hf(
     force: bool = False,
     progress: Progress = SILENT,
 ) -> Evaluation | None:
-    """Export a model as a folder that Hugging Face transformers loads with `trust_remote_code=True`.
+    """Export a model as a folder for Hugging Face transformers. It appears complete or not at all.
 
-    The folder holds the config, the float32 weights, the model's code, the tokenizer and a model card. Loading it
-    needs only torch and transformers. It appears complete or not at all.
+    The folder holds the config, the float32 weights and the tokenizer. That of a spiking model also has a model card
+    and the model's code, so load it with `trust_remote_code=True`. That needs only torch and transformers.
 
     Args:
         source: A `Run`, a run's folder, or a model file. For a run, the card lists its data, digest and workers.
         out: The folder to create.
-        data: A dataset on which to measure the loss for the model card, as `evaluate` does.
+        data: A dataset on which to measure the loss for a spiking model's card, as `evaluate` does.
         column: The column of a table that holds the text or the chat turns.
         force: Replace an earlier export at `out`. A folder with any other files is never replaced.
         progress: Receives progress updates.
@@ -85,7 +88,8 @@ def export_hf(
         CheckpointError: If `out` is in the way.
         DataError: If `data` contains no usable text.
         InvalidData: If the file does not contain a spikemesh model.
-        ModelMismatch: If the run trains a model through `attach`.
+        ModelMismatch: If the model is neither from transformers nor the spiking model, or if its torch module
+            differs from the exported code.
         StoreError: If the folder cannot be written.
         TicketError: If `source` is neither a file nor a run's folder.
 
@@ -95,16 +99,23 @@ def export_hf(
     """
     path = Path(source) if isinstance(source, str | Path) else source.path
     out = Path(out)
-    find_source_run(path)
+    progress.begin(f"reading {path.name}", 0)
+    model = SavedModel(path)
+    if model.family.name == "transformers":
+        if data is not None:
+            raise ModelMismatch("this export has no model card that could report a loss.", hint="Omit --data.")
+        export_folder(model, out, force=force, progress=progress)
+        return None
     check_dataset_exists(data)
     _check_destination(out, force=force)
     check_writable(out)
-    progress.begin(f"reading {path.name}", 0)
-    weights, run = read_model_and_run(path)
-    weights = weights.quantize("float")
+    weights = model.read_runtime_weights("converting a model for transformers").quantize("float")
+    run = None if model.genesis is None else model.merged
+    if find_spec("torch") and find_spec("transformers"):
+        _check_exported_code(model.family.shrink())
     measurement = None
     if data is not None:
-        evaluation = evaluate_weights(weights, DocumentStream(data, column, progress), progress=progress)
+        evaluation = evaluate_model(model, data, column, "float", progress)
         # The card is for publishing, so it does not show local folders.
         name = format_location(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name
         measurement = Measurement(name, evaluation)
@@ -122,19 +133,34 @@ def export_hf(
     _check_destination(out, force=force)  # Again, because scoring can take hours.
     with os_errors("writing", out):
         check_space(out.parent, sum(array.nbytes for array in tensors.values()))
-    write_folder_atomic(out.resolve(), files)
+    with write_folder_atomic(out.resolve()) as folder:
+        for name, contents in files.items():
+            write_file_atomic(folder / name, contents, fsync=False)
     return None if measurement is None else measurement.evaluation
 
 
+def _check_exported_code(small: Family) -> None:
+    """Compare the exported code with the C runtime, which the caller has compared with the model's definition."""
+    import torch
+
+    from spikemesh.models.spiking.export.modeling_spikemesh import SpikemeshConfig, SpikemeshForCausalLM
+
+    weights = ModelWeights.from_flat(small.config, make_reference_weights(small))
+    with torch.random.fork_rng(devices=[]):
+        exported = SpikemeshForCausalLM(SpikemeshConfig(**_build_config(small.config)))
+    exported.load_state_dict({name: torch.tensor(values) for name, values in _convert_tensors(weights).items()})
+    tokens = torch.from_numpy(make_reference_tokens(small))
+    tokens[:, 0] = END_OF_TEXT  # The exported model starts every text with it.
+    nats = torch.nn.functional.cross_entropy(exported(tokens[:, :-1]).logits.mT, tokens[:, 1:], reduction="none")
+    if not losses_agree(nats.numpy(), compute_runtime_nats(weights, tokens.numpy())):
+        raise ModelMismatch(
+            "the code that this export would contain computes other losses than the model's torch module.",
+            hint=f"Repeat your edits to the module in {MODULE}.py.",
+        )
+
+
 def _check_destination(out: Path, *, force: bool) -> None:
-    if not out.parent.is_dir():
-        raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
-    if out.is_file() or out.suffix == ".safetensors":
-        raise CheckpointError(f"a Hugging Face model is a folder, but {out} names a file. Choose another name.")
-    if is_same_file(out, Path.cwd()):
-        raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
-    with os_errors("reading", out):
-        names = {entry.name for entry in out.iterdir()} if out.exists() else set()
+    names = list_destination(out)
     # A file such as README.md may be replaced only if it belongs to an earlier export, which has the model's code.
     is_export = f"{MODULE}.py" in names
     others = names - FILE_NAMES if is_export else names

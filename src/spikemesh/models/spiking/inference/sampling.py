@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from spikemesh.lm.sampling import check_sampling_options, truncate_at_stop
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.inference.runtime import Runtime, Sampler, Session
 
@@ -48,19 +49,7 @@ def sample(
     sampler = Sampler(temperature=temperature, top_k=top_k, top_p=top_p, random_state=seed)
     session.feed(start_text(session, sampler, prompt))
     sampled = continue_text(session, sampler, num_bytes)
-    return _truncate_at_stop(stop, (byte for _, new_bytes in sampled for byte in new_bytes))
-
-
-def check_sampling_options(
-    *, num_bytes: int, temperature: float, top_k: int = 0, top_p: float = 1.0, stop: Sequence[bytes] = ()
-) -> None:
-    """Raise `ValueError` if `sample` would refuse these arguments. This needs no model."""
-    if num_bytes < 0 or not temperature >= 0:
-        raise ValueError(f"expected num_bytes >= 0 and temperature >= 0, got {num_bytes} and {temperature}")
-    if top_k < 0 or not 0 < top_p <= 1:
-        raise ValueError(f"expected top_k >= 0 and 0 < top_p <= 1, got {top_k} and {top_p}")
-    if b"" in stop:
-        raise ValueError("stop strings must not be empty")
+    return truncate_at_stop(stop, (byte for _, new_bytes in sampled for byte in new_bytes))
 
 
 def start_text(session: Session, sampler: Sampler, prompt: bytes) -> list[int]:
@@ -92,20 +81,6 @@ def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterato
                 return
         num_remaining -= len(new)
         yield SampledToken(token, new)
-
-
-def _truncate_at_stop(stops: Sequence[bytes], text: Iterator[int]) -> Iterator[int]:
-    """Yield `text` up to the first stop string. Buffer any bytes that might begin a stop string."""
-    pending = b""
-    for byte in text:
-        pending += bytes([byte])
-        if stop_length := max((len(stop) for stop in stops if pending.endswith(stop)), default=0):
-            yield from pending[:-stop_length]
-            return
-        while pending and not any(stop.startswith(pending) for stop in stops):
-            yield pending[0]
-            pending = pending[1:]
-    yield from pending
 
 
 def generate(

@@ -100,8 +100,9 @@ def watch(
     Raises:
         ValueError: The prompt and the output together exceed `MAX_BYTES`.
     """
+    from spikemesh.lm.sampling import check_sampling_options
     from spikemesh.models.spiking.inference.runtime import Runtime, Sampler
-    from spikemesh.models.spiking.inference.sampling import check_sampling_options, continue_text, start_text
+    from spikemesh.models.spiking.inference.sampling import continue_text, start_text
 
     check_sampling_options(num_bytes=num_bytes, temperature=temperature)
     check_length(prompt, num_bytes)

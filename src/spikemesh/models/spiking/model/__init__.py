@@ -1,6 +1,6 @@
 """Spiking language models: configs, the layout that describes a model, its torch module and its initialization.
 
-Exports are loaded lazily, so that describing a model or running it with `spikemesh.models.spiking.inference` does not import torch.
+Exports are loaded lazily, so that describing a model or running it with the C runtime does not import torch.
 """
 
 import lazy_loader

@@ -1,10 +1,11 @@
 """Decide whether a GPU may train with the Triton kernels of `FusedModel`, or must use the slower plain layers.
 
-At start-up, `train/device.py` calls `find_fused_problem`. This module pairs each kernel with its plain counterpart, and
+At start-up, the family calls `find_fused_problem`. This module pairs each kernel with its plain counterpart, and
 `layers.fused.check` compares their outputs and gradients.
 
 Operations are compared one at a time. In a whole model, rounding would make a few neurons fire differently, and only a
 loose tolerance would pass. The inputs are fixed, and a test checks that none of their potentials is near a threshold.
+Those cases would miss an edit to `blocks.py`, so the reference losses of the whole model are compared as well.
 
 Shapes: L tokens (time), B batch, N neurons.
 """
@@ -20,8 +21,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from spikemesh.errors import ModelMismatch
 from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, NUM_KEYS
+from spikemesh.lm.family import Family
+from spikemesh.lm.reference import NUM_SEQUENCES, compute_reference_losses, losses_agree
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.train.config import DevicePlan
 from spikemesh.models.spiking.layers.conv import causal_conv
 from spikemesh.models.spiking.layers.copy_head import compute_copy_head
 from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
@@ -63,7 +68,7 @@ def explain_unsupported(config: ModelConfig, device: torch.device) -> str | None
     return explain_missing_triton()
 
 
-def find_fused_problem(config: ModelConfig, device: torch.device, dtype: torch.dtype) -> str | None:
+def find_fused_problem(family: Family, device: torch.device, dtype: torch.dtype) -> str | None:
     """Return why `FusedModel` cannot run a model on a device, in one line, or None if it can.
 
     The kernels are compared once per GPU and dtype, which takes some seconds if Triton has not cached them.
@@ -72,10 +77,21 @@ def find_fused_problem(config: ModelConfig, device: torch.device, dtype: torch.d
         torch.OutOfMemoryError: The GPU had no memory left for the comparison. The next call repeats it.
         SpikemeshError: A kernel has left the GPU unusable for this process.
     """
-    if reason := explain_unsupported(config, device):
+    if reason := explain_unsupported(family.config, device):
         return reason
     index = torch.cuda.current_device() if device.index is None else device.index
-    return _compare_on_gpu(torch.device("cuda", index), dtype)
+    return _compare_on_gpu(torch.device("cuda", index), dtype) or compare_with_module(family, device)
+
+
+def compare_with_module(family: Family, device: torch.device) -> str | None:
+    """Return how `FusedModel` differs from the torch module, or None. Half precision would hide a small difference."""
+    expected = compute_reference_losses(family)
+    plan = DevicePlan(device=device.type, precision="fp32", micro_batch=NUM_SEQUENCES, fused=True)
+    try:
+        losses = compute_reference_losses(family, plan)
+    except ModelMismatch as error:
+        return f"they cannot run the torch module: {error.__cause__!r:.200}"
+    return None if losses_agree(losses, expected) else "they differ from the torch module, which may have been edited"
 
 
 @cache

@@ -120,10 +120,6 @@ class ModelLayout:
         """The fraction of the entries of all matrices that are trainable."""
         return self.num_synapses / sum(math.prod(self.tensor_shapes[name]) for name in self.matrices)
 
-    def describe_size(self) -> str:
-        """Return a phrase with both the dense weight count and the number of trainable parameters."""
-        return f"{self.num_weights:,} weights, of which {self.num_parameters:,} are trainable"
-
     def tensor_specs(self) -> tuple[TensorSpec, ...]:
         """Return the layout of the flat parameter vector: the compact tensors in name order."""
         shapes = sorted(self.compact_shapes.items())

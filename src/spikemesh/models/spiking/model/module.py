@@ -14,12 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Self, cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from spikemesh.diloco.outer.layout import ParameterVector
-from spikemesh.errors import InvalidData
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.layers.copy_head import CopyHead
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
@@ -29,7 +27,6 @@ from spikemesh.models.spiking.model.file_format import read_model_file, save_wei
 from spikemesh.models.spiking.model.state_dict import add_identity, convert_state_dict
 from spikemesh.models.spiking.model.weights import ModelWeights
 from spikemesh.models.spiking.pretrained import find_model
-from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files.capacity import require_memory
 
 
@@ -150,22 +147,6 @@ class SpikingLM(nn.Module):
         with torch.no_grad():
             for name, parameter in model.named_parameters():
                 parameter.copy_(torch.tensor(weights.get_floats(name)))
-        return model
-
-    @classmethod
-    def from_flat(cls, config: ModelConfig, theta: Vector) -> Self:
-        """Build a model from an untrusted flat parameter vector, which is read in slices and so may be on disk.
-
-        Raises:
-            InvalidData: If `theta` does not match `config`, or a weight is not finite.
-        """
-        size = config.layout.num_parameters
-        if theta.dtype != np.float32 or theta.shape != (size,):
-            raise InvalidData(f"expected {size} float32 weights, got {theta.dtype} of shape {theta.shape[:4]}")
-        if not is_finite(theta):
-            raise InvalidData("expected finite weights, got an infinity or NaN")
-        model = cls(config)
-        ParameterVector(model).copy_(theta)
         return model
 
     def to_weights(self) -> ModelWeights:

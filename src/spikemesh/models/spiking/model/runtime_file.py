@@ -1,8 +1,7 @@
 """Provide the C runtime with a file that holds exactly the given `ModelWeights`.
 
 `inference.Runtime` first tries `find_runtime_file`, which reuses the memory-mapped file that the weights were read
-from. Otherwise `build_runtime_file` copies them into a file in memory. `map_flat_weights` puts a run's merged
-weights into a temporary file that can be reused in that way.
+from. Otherwise `build_runtime_file` copies them into a file in memory.
 
 C reads a file's *index*, a tensor of settings and offsets, while Python reads its JSON header. A hostile file could
 describe a different model in each. A file is therefore reused only if its index equals the one that Python computes.
@@ -12,21 +11,16 @@ from __future__ import annotations
 
 import io
 import mmap
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.quantization import WeightFormat, get_stored_shapes, name_arrays, quantize_tensor
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME, build_index, plan_compact_file
 from spikemesh.models.spiking.model.weights import ModelWeights, check_stored_shapes, require_finite
-from spikemesh.utils.coordinates import Vector, iter_tiles
-from spikemesh.utils.files.capacity import check_space, require_memory
+from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.files.safetensors_header import HEADER_LENGTH
-from spikemesh.utils.files.scratch import Scratch
-from spikemesh.utils.progress import Progress
 
 
 def find_runtime_file(weights: ModelWeights) -> mmap.mmap | None:
@@ -89,36 +83,3 @@ def build_runtime_file(weights: ModelWeights, weight_format: WeightFormat) -> by
             file.seek(file_layout.offsets[key])
             file.write(np.ascontiguousarray(array).data)
     return file.getvalue()
-
-
-def map_flat_weights(config: ModelConfig, theta: Vector, folder: Path, progress: Progress) -> ModelWeights:
-    """Copy a flat parameter vector into a temporary file in `folder`, and return float weights that are views of it.
-
-    Neither this function nor a `Runtime` of the result holds a large model in private memory. The file is deleted
-    together with its last view.
-
-    Raises:
-        InvalidData: If a value is not finite.
-        StoreFull: If the file would not fit on the disk.
-    """
-    file_layout, index = plan_compact_file(config, "float")
-    check_space(folder, file_layout.num_bytes)
-    scratch = Scratch(file_layout.num_bytes, folder)
-    file = scratch.map(file_layout.num_bytes)
-    scratch.write(0, file_layout.header)
-    scratch.write(file_layout.offsets[INDEX_NAME], index.data)
-
-    progress.begin("merging", theta.shape[0], "parameters")
-    tensors = {}
-    start = 0
-    for spec in config.layout.tensor_specs():
-        offset = file_layout.offsets[spec.name]
-        tensor = np.frombuffer(file, np.float32, spec.num_coordinates, offset)
-        for span in iter_tiles(spec.num_coordinates):
-            tile = np.ascontiguousarray(theta[start + span.start : start + span.stop], np.float32)
-            require_finite(spec.name, tile)
-            scratch.write(offset + tile.itemsize * span.start, tile.data)
-            progress.advance(len(tile))
-        tensors[spec.name] = tensor.reshape(spec.shape)
-        start += spec.num_coordinates
-    return ModelWeights(config, tensors)

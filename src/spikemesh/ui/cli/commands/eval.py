@@ -38,7 +38,7 @@ def eval(
 ) -> None:
     """Measure a model's loss on a dataset.
 
-    Every byte is scored, so use text that the model was not trained on. The model's state is carried through each
+    Every byte is scored, so use text that the model was not trained on. A recurrent state is carried through each
     document (a row of a table, or up to 1 MiB of a text file). The loss is given per byte, so models with different
     tokenizers can be compared. For the word perplexity, words are separated by whitespace. If the dataset has splits,
     only the test split is scored.

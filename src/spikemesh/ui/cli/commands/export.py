@@ -1,8 +1,8 @@
 """`spikemesh export`: save a model as safetensors or as a Hugging Face folder.
 
 There are three paths. A spiking model becomes one model file or, with `--format hf`, a folder for transformers. The run
-of any other model, which is trained with `spikemesh.attach`, becomes a state dict or a LoRA adapter. A run's *genesis*,
-its immutable definition, says which kind of model it has.
+of another family becomes the folder that this family writes. A run that is trained with `spikemesh.attach` becomes a
+state dict or a LoRA adapter. A run's *genesis*, its immutable definition, says which kind of model it has.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from spikemesh.models.loading import ARCHITECTURE, find_source_run, read_model_and_run
+from spikemesh.models.loading import ARCHITECTURE, SavedModel, find_source_run
 from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
 from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
@@ -28,7 +28,7 @@ def export(
     source: Annotated[Path, MODEL_ARGUMENT],
     out: Annotated[
         Path,
-        typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf or a LoRA adapter."),
+        typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf, another family or LoRA."),
     ],
     file_format: Annotated[
         Literal["safetensors", "hf"],
@@ -59,8 +59,8 @@ def export(
 ) -> None:
     """Export a model as safetensors, or for Hugging Face transformers.
 
-    A run that is trained with `spikemesh.attach` is exported as a float32 state dict, or as a PEFT adapter if it trains
-    LoRA.
+    A run from `init --model` is exported as a folder with its weights, config and tokenizer. A run that is trained with
+    `spikemesh.attach` is exported as a float32 state dict, or as a PEFT adapter if it trains LoRA.
 
     \b
     Examples:
@@ -74,14 +74,23 @@ def export(
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
     if data is not None and file_format != "hf":
         raise typer.BadParameter("applies only to --format hf", param_hint="--data")
+    from spikemesh.lm.registry import has_family
+
     folder = find_source_run(source)
-    if folder is not None and folder.read_genesis().architecture != ARCHITECTURE:
+    if folder is not None and not has_family(folder.read_genesis()):
         if file_format != "safetensors" or quantize is not Quantization.NONE:
             raise typer.BadParameter(
                 f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
                 "Omit --format and --quantize"
             )
         return _export_attached(folder, source, out, force=force)
+    family_name = ARCHITECTURE if folder is None else folder.read_genesis().architecture
+    if family_name != ARCHITECTURE:
+        if dense or quantize is not Quantization.NONE or data is not None:
+            raise typer.BadParameter("--quantize, --dense and --data apply only to the built-in spiking model")
+        if file_format == "hf" and family_name != "transformers":
+            raise typer.BadParameter("transformers has no code for this run's model. Omit --format")
+        return _export_family(source, out, force=force)
     if file_format == "hf":
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
@@ -90,7 +99,8 @@ def export(
 
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
-        weights, run = read_model_and_run(source)
+        model = SavedModel(source)
+        weights = model.read_runtime_weights("a model file")
         size = format_model_size(weights.config.layout.num_weights, weights.config.layout.num_parameters)
         progress.begin(f"writing {out.name}", 0)
         write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
@@ -98,8 +108,18 @@ def export(
     number_format = "float32" if quantize is Quantization.NONE else quantize.value
     print(f"{out}: {contents} in {number_format}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
-    if run is not None:
-        _print_updates(source, run.num_updates)
+    if folder is not None:
+        _print_updates(source, model.merged.num_updates)
+
+
+def _export_family(source: Path, out: Path, *, force: bool) -> None:
+    from spikemesh.models.export import export_folder
+
+    model = SavedModel(source)
+    with show_progress() as progress:
+        export_folder(model, out, force=force, progress=progress)
+    print(f"{out}: {', '.join(sorted(path.name for path in out.iterdir()))}")
+    _print_updates(source, model.merged.num_updates)
 
 
 def _export_hf(source: Path, out: Path, data: str | None, column: str, *, force: bool) -> None:

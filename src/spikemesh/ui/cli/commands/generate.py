@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import DataError, require_extras
-from spikemesh.models.generation import DEFAULT_TEMPERATURE, encode_prompt
-from spikemesh.models.loading import find_source_run, read_model
+from spikemesh.models.generation import DEFAULT_TEMPERATURE, TextGenerator, encode_prompt, load_generator
+from spikemesh.models.loading import SavedModel, find_source_run
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -31,7 +31,6 @@ from spikemesh.utils.files.text import to_utf8
 from spikemesh.utils.system.terminal import has_small_font
 
 if TYPE_CHECKING:
-    from spikemesh.models.spiking.inference.runtime import Session
     from spikemesh.models.spiking.inference.watch import SpikeTrace
 
 DEFAULT_LENGTH = 200
@@ -106,8 +105,8 @@ def generate(
 ) -> None:
     """Generate text with a trained model, or watch its spikes.
 
-    The model generates one token at a time, until it ends the text or reaches --length. It is recurrent, so memory use
-    does not grow with the length of the text. The speed is shown in a terminal, and included in --json.
+    The model generates one token at a time, until it ends the text or reaches --length. Unless it is recurrent, it
+    sees only the last train.seq_len tokens. The speed is shown in a terminal, and included in --json.
 
     With --watch, each line shows one token of the text, with a dot for each neuron that fired. A wider terminal shows
     more neurons. If the model has a copy head, the line of a repeated token also shows how much of its odds it owes to
@@ -145,15 +144,11 @@ def generate(
     refuse_options(context, ["out", "force"], "applies only with --watch")
     if length == 0:
         context.fail("--length 0 applies only with --watch.")
-    from spikemesh.models.spiking.inference import Runtime, sample
-
-    weights = read_model(source, quantize.weight_format)
-    session = Runtime(weights, weight_format=quantize.weight_format).new_session()
+    generator = load_generator(SavedModel(source), quantize.weight_format)
     stops = [text.encode() for text in stop or ()]
     all_prompts = [encode_prompt(prompt, source)] if prompts is None else _read_lines(prompts)
     for prompt_bytes in all_prompts:
-        completion = sample(
-            session,
+        completion = generator.sample(
             prompt_bytes,
             num_bytes=length or DEFAULT_LENGTH,
             stop=stops,
@@ -162,18 +157,18 @@ def generate(
             top_p=top_p,
             seed=seed,
         )
-        _print_completion(session, prompt_bytes, completion, as_json=as_json)
+        _print_completion(generator, prompt_bytes, completion, as_json=as_json)
 
 
-def _print_completion(session: Session, prompt: bytes, completion: Iterator[int], *, as_json: bool) -> None:
-    """Generate and print the text, and then its speed. `session` has already read the prompt."""
-    num_prompt_steps = session.statistics.num_steps
+def _print_completion(generator: TextGenerator, prompt: bytes, completion: Iterator[int], *, as_json: bool) -> None:
+    """Generate and print the text, and then its speed."""
+    num_earlier_tokens = generator.count_tokens()
     start_s = time.perf_counter()
     text = bytes(completion) if as_json else b""
     num_bytes = len(text) if as_json else _stream_text(prompt, completion)
     elapsed_s = time.perf_counter() - start_s
     bytes_per_second = num_bytes / elapsed_s
-    tokens_per_second = (session.statistics.num_steps - num_prompt_steps) / elapsed_s
+    tokens_per_second = (generator.count_tokens() - num_earlier_tokens) / elapsed_s
     if as_json:
         print_json(
             {
@@ -196,7 +191,7 @@ def _record_spikes(
 
     with usage_errors():
         check_length(prompt, num_bytes)
-    weights = read_model(source, quantize.weight_format)
+    weights = SavedModel(source).read_runtime_weights("--watch", quantize.weight_format)
     with show_progress() as progress, usage_errors():
         return watch(
             weights,

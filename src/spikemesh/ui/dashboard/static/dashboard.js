@@ -240,18 +240,20 @@ function showMembers() {
 
 function showModel() {
   const { model, node } = state;
-  byId("model").hidden = !model;
+  byId("model").hidden = !model?.has_code;
   if (!model) {
     const isLarge = node.numbers.num_parameters > node.max_sampled_parameters;
-    const note = isLarge
-      ? "This model is too large to sample here. Use spikemesh generate, with --watch for its spikes."
-      : "No sample yet.";
+    const note = isLarge ? "This model is too large to sample here. Use spikemesh generate." : "No sample yet.";
     return setText("model-note", note);
   }
-  setText(
-    "model-note",
-    `Sampled after ${whole.format(model.num_updates)} updates. In a raster, rows are neurons and columns are tokens of the text.`,
-  );
+  if (!model.has_code) {
+    return setText("model-note", "This machine lacks the code of the run's model. For details, run spikemesh generate.");
+  }
+  const hasSpikes = model.layers.length > 0;
+  const legend = hasSpikes ? " In a raster, rows are neurons and columns are tokens of the text." : "";
+  setText("model-note", `Sampled after ${whole.format(model.num_updates)} updates.${legend}`);
+  byId("model").classList.toggle("pair", hasSpikes);
+  byId("layers").parentElement.hidden = !hasSpikes;
   setText("sample", model.text);
   const layers = model.layers.flatMap((layer) => [
     element(

@@ -11,7 +11,9 @@ function showGoal() {
   document.title = `${run.run_name} · ${document.title}`;
   setText("run-name", run.run_name);
   setText("verb", isFinished ? "have trained" : "are training");
-  setText("size", `${longCount.format(run.num_weights)} weights (${longCount.format(run.num_parameters)} trainable)`);
+  setText("kind", run.family === "spiking" ? "a spiking language model" : "a language model");
+  const trainable = run.num_parameters < run.num_weights ? ` (${longCount.format(run.num_parameters)} trainable)` : "";
+  setText("size", `${longCount.format(run.num_weights)} weights${trainable}`);
   const link = element("a", { href: `https://huggingface.co/datasets/${run.hub_repo}` }, run.hub_repo);
   byId("dataset").append(run.hub_repo ? link : run.dataset || "text that each volunteer brings");
 }

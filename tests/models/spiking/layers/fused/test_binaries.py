@@ -24,7 +24,7 @@ from tests.support.ptx import Kernel, Launch, execute, intercept_launches, mater
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 GPU_PRESETS = ["25m", "1b", "1b-deep", "10b"]
 SHORT_RUN = 4000
 """Enough instructions for a few tokens in every kernel."""
@@ -146,7 +146,8 @@ def run_outermost_programs(launch: Launch, capability: int, max_instructions: fl
 @pytest.mark.parametrize("preset", GPU_PRESETS)
 @pytest.mark.parametrize("target", TARGETS, ids=str)
 def test_launches_of_the_presets_are_compared_and_stay_in_bounds(target: Target, preset: str) -> None:
-    config, train_config, _ = load_preset(preset)
+    family, train_config, _ = load_preset(preset)
+    config = family.config
     # One combination follows whole sequences, so that the code after the loops runs too.
     max_instructions = torch.inf if (target, preset) == (T4_FP16, "1b") else SHORT_RUN
     for launch in record_step(config, target.dtype, 16, train_config.seq_len):
@@ -156,7 +157,7 @@ def test_launches_of_the_presets_are_compared_and_stay_in_bounds(target: Target,
 
 
 def test_offsets_do_not_overflow_32_bits() -> None:
-    config, _, _ = load_preset("10b")
+    config = load_preset("10b").model
     batch_size = 64
     length = 8192
     assert config.d_model * batch_size * length > 2**31

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from spikemesh.errors import SpikemeshError
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers import functional
 from spikemesh.models.spiking.layers.fused import check
 from spikemesh.models.spiking.layers.fused.check import Case, find_problem
@@ -21,6 +22,7 @@ from spikemesh.models.spiking.model import fused_check
 from spikemesh.models.spiking.model.fused_check import find_fused_problem, iter_cases
 from tests.models.spiking.model.conftest import FULL_CONFIG
 
+FAMILY = SpikingFamily(FULL_CONFIG)
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 0)
 
@@ -103,6 +105,7 @@ def cases(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Case]]:
     cases: list[Case] = []
     monkeypatch.setattr(fused_check, "iter_cases", lambda _: cases)
     monkeypatch.setattr(functional, "list_lif_cases", lambda _: cases)
+    monkeypatch.setattr(fused_check, "compare_with_module", lambda *_: None)
     monkeypatch.setattr(check, "_still_works", lambda _: True)
     yield cases
     fused_check._compare_on_gpu.cache_clear()
@@ -113,7 +116,7 @@ def test_compile_error_is_logged_once_and_selects_torch(cases: list[Case], caplo
     cases.append(make_failing_case(RuntimeError("at 3:4:\n  source\nunsupported target\n")))
     currents: Any = SimpleNamespace(is_cuda=True, device=GPU, dtype=torch.float16)
     for _ in range(2):
-        problem = str(find_fused_problem(FULL_CONFIG, GPU, torch.float16))
+        problem = str(find_fused_problem(FAMILY, GPU, torch.float16))
         assert not functional._has_gpu_kernel(currents, torch.ones(1))
     assert "RuntimeError: unsupported target" in problem and "\n" not in problem
     assert [problem in message for message in caplog.messages] == [True, True]
@@ -123,9 +126,9 @@ def test_compile_error_is_logged_once_and_selects_torch(cases: list[Case], caplo
 def test_out_of_memory_is_not_cached(cases: list[Case], error: Exception) -> None:
     cases.append(make_failing_case(error))
     with pytest.raises(torch.OutOfMemoryError):
-        find_fused_problem(FULL_CONFIG, GPU, torch.float16)
+        find_fused_problem(FAMILY, GPU, torch.float16)
     cases.clear()
-    assert find_fused_problem(FULL_CONFIG, GPU, torch.float16) is None
+    assert find_fused_problem(FAMILY, GPU, torch.float16) is None
 
 
 def test_a_kernel_that_breaks_the_gpu_says_how_to_train_without_it() -> None:
@@ -137,12 +140,12 @@ def test_a_kernel_that_breaks_the_gpu_says_how_to_train_without_it() -> None:
 
 @pytest.mark.usefixtures("cases")
 def test_kernels_need_cuda_triton_and_a_short_convolution(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert find_fused_problem(FULL_CONFIG, torch.device("mps"), torch.float16) == "mps is not a CUDA device"
-    assert "conv_size" in str(find_fused_problem(FULL_CONFIG.replace(conv_size=5), GPU, torch.float16))
+    assert find_fused_problem(FAMILY, torch.device("mps"), torch.float16) == "mps is not a CUDA device"
+    assert "conv_size" in str(find_fused_problem(SpikingFamily(FULL_CONFIG.replace(conv_size=5)), GPU, torch.float16))
     with monkeypatch.context() as patch:
         patch.setenv(check.TRITON_VARIABLE, "0")
-        assert find_fused_problem(FULL_CONFIG, GPU, torch.float16) == "SPIKEMESH_TRITON is 0"
+        assert find_fused_problem(FAMILY, GPU, torch.float16) == "SPIKEMESH_TRITON is 0"
         currents: Any = SimpleNamespace(is_cuda=True, device=GPU, dtype=torch.float16)
         assert not functional._has_gpu_kernel(currents, torch.ones(1))
     monkeypatch.setattr(check, "find_spec", lambda _: None)
-    assert find_fused_problem(FULL_CONFIG, GPU, torch.float16) == "Triton is not installed"
+    assert find_fused_problem(FAMILY, GPU, torch.float16) == "Triton is not installed"

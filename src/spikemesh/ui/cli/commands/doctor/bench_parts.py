@@ -23,6 +23,7 @@ import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.create import create_run
+from spikemesh.lm.family import describe_size
 from spikemesh.lm.plan.planner import find_t4_speed
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset, load_preset, with_budget
@@ -83,7 +84,7 @@ def _set_up(request: Request, channel: Channel) -> None:
         name = GPU_PRESET
         preset = load_preset(name)
     batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens per step"
-    channel.send(Row("preset", f"{Path(name).name}: {preset.model.layout.describe_size()}; {batch}"))
+    channel.send(Row("preset", f"{Path(name).name}: {describe_size(preset.family)}; {batch}"))
 
     fit = create_run(
         RunFolder(request.run_path),
@@ -165,7 +166,7 @@ def _explain_unfused(preset: Preset, plan: DevicePlan, channel: Channel) -> None
     device = torch.device(plan.device)
     reason = explain_unsupported(preset.model, device)
     if reason is None:
-        problem = find_fused_problem(preset.model, device, DTYPES[plan.precision])
+        problem = find_fused_problem(preset.family, device, DTYPES[plan.precision])
         raise SpikemeshError(f"{problem}. Training works without the fused kernels, but is much slower.")
     channel.send(Row("fused kernels", f"not used, because {reason}"))
 
