@@ -74,7 +74,8 @@ class Workspace:
         held_out = TokenizedText(self.corpus.held_out_text, self.family.tokenizer)
         self._sequences = take_eval_sequences(held_out, num_sequences=EVAL_SEQUENCES, seq_len=EVAL_SEQ_LEN)
 
-    def save(self, name: str, model: SpikingLM) -> Path:
+    def save(self, name: str, model: torch.nn.Module) -> Path:
+        assert isinstance(model, SpikingLM)
         return model.save_pretrained(self.folder / f"{name}.safetensors")
 
     def compute_loss(self, path: Path) -> float:

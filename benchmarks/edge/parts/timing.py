@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from benchmarks import ROOT
 from benchmarks.common.report import Report, Spread
-from spikemesh.lm.tokenizer.bpe import Tokenizer, Tokens
+from spikemesh.lm.tokenizer import Tokenizer, Tokens
 
 TIMERS = Path(__file__).parents[1] / "timers"
 RUNTIME = ROOT / "runtime"

@@ -32,8 +32,7 @@ from benchmarks.model.quality_parts.lab import BPB
 from benchmarks.model.quality_parts.transformer import score_in_windows
 from benchmarks.model.support.baselines import Transformer
 from benchmarks.model.support.transformer_family import TransformerLM
-from spikemesh.lm.tokenizer import Tokenizer
-from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.lm.tokenizer import Tokenizer, Tokens
 from spikemesh.models.spiking.model import read_model_file, write_model_file
 from spikemesh.utils.units import nats_to_bits
 

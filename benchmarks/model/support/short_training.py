@@ -12,7 +12,7 @@ from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.family import Family
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train import DeviceModel, DevicePlan, TrainConfig, TrainingStep, stream_batches
 from spikemesh.lm.train.evaluation import EVAL_BATCH_SIZE
 from spikemesh.models.spiking.family import SpikingFamily

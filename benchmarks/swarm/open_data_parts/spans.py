@@ -26,7 +26,7 @@ import numpy.typing as npt
 from spikemesh.lm.data import TokenizedText, stream
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.pieces import PieceCache
-from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.lm.tokenizer import Tokens
 
 PROGRAM = sys.executable, "-m", "benchmarks.swarm.open_data_parts.spans"
 

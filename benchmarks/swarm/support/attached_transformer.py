@@ -16,8 +16,7 @@ from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.diloco.attached_model import AttachConfig
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.data import TokenizedText, sample_batch, take_eval_sequences
-from spikemesh.lm.tokenizer import Tokenizer
-from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.lm.tokenizer import Tokenizer, Tokens
 from spikemesh.lm.train.evaluation import EVAL_BYTES
 from spikemesh.lm.train.modules import seeded
 

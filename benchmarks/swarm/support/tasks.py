@@ -18,8 +18,7 @@ from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_seque
 from spikemesh.lm.family import Family
 from spikemesh.lm.pooling import build_pooling_model
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.tokenizer import TextTokenizer
-from spikemesh.lm.tokenizer.bpe import Tokens
+from spikemesh.lm.tokenizer import TextTokenizer, Tokens
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer, evaluate_loss, held_out_loss
 from spikemesh.lm.train.evaluation import EVAL_BYTES, load_on_cpu
 from spikemesh.models.spiking.family import SpikingFamily
