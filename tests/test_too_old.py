@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData, MissingPackage, SpikemeshError, advise_upgrade
 from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.registry import DEFAULT_FAMILY, read_family
 from spikemesh.lm.train import TrainConfig
-from spikemesh.models.loading import ARCHITECTURE, read_model_config
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.folder import RunFolder
@@ -74,8 +74,8 @@ LATER_THINGS = {
     "ticket content": lambda: read_ticket("BUCKET_SCHEMES", ("new",), ("new://bucket",)),
     "format": lambda: read_genesis(format=FORMAT + 1),
     "genesis field": lambda: read_genesis(new=1),
-    "model key": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={"new": 1})),
-    "model layout": lambda: read_model_config(replace(GENESIS, architecture=ARCHITECTURE, model={})),
+    "model key": lambda: read_family(replace(GENESIS, architecture=DEFAULT_FAMILY, model={"new": 1})),
+    "model layout": lambda: read_family(replace(GENESIS, architecture=DEFAULT_FAMILY, model={})),
     "training value": lambda: TrainConfig.from_run({"optimizer": "soap"}),
     "dataset field": lambda: read_dataset(new=1),
     "dataset origin": lambda: read_dataset(source={"origin": {"type": "new"}}),

@@ -160,9 +160,9 @@ def test_join_refuses_a_faulty_device(tmp_path: Path, steps: list[Step]) -> None
 
 @pytest.mark.usefixtures("wrong_scatter")
 def test_other_rank_refuses_a_faulty_device() -> None:
-    config, train_config, _ = load_preset("tiny")
+    family, train_config, _ = load_preset("tiny")
     ranks = MagicMock(rank=1, size=2)
-    data_parallel.send_setup(ranks, config, train_config, DevicePlan(device=NAME, micro_batch=1))
+    data_parallel.send_setup(ranks, family, train_config, DevicePlan(device=NAME, micro_batch=1))
     ranks.receive.side_effect = [*ranks.send.call_args.args, RuntimeError("connection closed")]
     with pytest.raises(SpikemeshError, match="disagrees with the CPU"):
         data_parallel.follow(ranks)

@@ -15,18 +15,18 @@ import pytest
 import spikemesh
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.create import (
-    CALIBRATION_SEQUENCES,
     add_tokenizer,
-    estimate_init_bytes,
-    get_max_calibration_length,
-    store_initial_weights,
+    write_weights_blob,
 )
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.evaluator import make_evaluator
-from spikemesh.lm.presets import PRESET_NAMES, find_closest_preset, load_preset
-from spikemesh.models.loading import read_model, read_model_config
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.lm.registry import read_family
+from spikemesh.models.inheritance import find_closest_preset
+from spikemesh.models.loading import read_model
 from spikemesh.models.model_functions import RASTER_LAYERS, sample_model
-from spikemesh.models.spiking.model import ModelConfig, ModelWeights, initialize, write_model_file
+from spikemesh.models.spiking.family import SpikingFamily
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, initialize, iter_initial_tensors, write_model_file
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
@@ -55,7 +55,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
     theta = read_merged_weights(folder.path).theta
     assert np.abs(theta - initial_weights["theta0"]).mean() > 0.5
     file = folder.path.with_suffix(".safetensors")
-    write_model_file(file, ModelWeights.from_flat(read_model_config(genesis), theta), dense=True)
+    write_model_file(file, ModelWeights.from_flat(read_family(genesis).config, theta), dense=True)
     return SimpleNamespace(folder=folder, file=file, genesis=genesis, theta=theta)
 
 
@@ -63,7 +63,7 @@ def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
     config = load_preset("tiny", {"model.num_layers": 2, "model.fast_weight_heads": 1}).model
     sample = np.random.default_rng(0).integers(0, 256, (2, 32))
     with Store.open(tmp_path) as store:
-        digest = store_initial_weights(store, config, sample, seed=3)
+        digest = write_weights_blob(store, SpikingFamily(config), iter_initial_tensors(config, sample, seed=3))
         stored = ModelWeights.from_flat(config, read_tensor_file(store.blobs.get(digest))["theta0"])
         np.testing.assert_equal(stored.tensors, initialize(config, sample, seed=3).to_weights().tensors)
 
@@ -118,7 +118,7 @@ def test_init_learns_a_tokenizer_and_warns_if_it_is_small(
 
 def test_no_token_spans_two_documents() -> None:
     rows = ConcatenatedText([b"red", b"green", b"blue"] * 100)
-    tokenizer = add_tokenizer(ModelConfig(vocab_size=300), rows).tokenizer
+    tokenizer = add_tokenizer(SpikingFamily(ModelConfig(vocab_size=300)), rows).tokenizer
     assert {b"red", b"green", b"blue"} <= set(tokenizer.token_bytes)
     assert all(token in b"red green blue" for token in tokenizer.token_bytes[257:])
 
@@ -202,11 +202,11 @@ def test_the_calibration_sample_is_bounded(
 ) -> None:
     shapes = []
 
-    def store_weights(store: Store, *, sample: np.ndarray, **_: object) -> bytes:
+    def record_sample(config: ModelConfig, sample: np.ndarray, seed: int) -> None:
         shapes.append(sample.shape)
-        return store.blobs.put(b"weights")
 
-    monkeypatch.setattr("spikemesh.lm.create.store_initial_weights", store_weights)
+    monkeypatch.setattr("spikemesh.models.spiking.model.iter_initial_tensors", record_sample)
+    monkeypatch.setattr("spikemesh.lm.create.write_weights_blob", lambda store, *_: store.blobs.put(b"weights"))
     (tmp_path / "text.txt").write_text("some prose " * 10_000)
     overrides = {"train.seq_len": seq_len}
     spikemesh.create(tmp_path / "run", preset=preset, data=tmp_path / "text.txt", overrides=overrides)
@@ -215,8 +215,8 @@ def test_the_calibration_sample_is_bounded(
 
 @pytest.mark.parametrize("preset", PRESET_NAMES)
 def test_every_preset_initializes_in_2_gb(preset: str) -> None:
-    config = load_preset(preset).model
-    assert estimate_init_bytes(config, CALIBRATION_SEQUENCES * get_max_calibration_length(config)) < 2e9
+    family, train_config, _ = load_preset(preset)
+    assert family.estimate_init_bytes(train_config.replace(batch_size=1, seq_len=65_536)) < 2e9
 
 
 def test_init_without_enough_memory_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -73,15 +73,16 @@ def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
 @pytest.mark.parametrize("name", PRESET_NAMES)
 def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
     code, toml, _ = run("init", "--show", name)
-    model, train_config, outer_config = load_preset(name)
+    family, train_config, outer_config = load_preset(name)
     assert code == 0 and toml.startswith(f"# {name}: ")
     assert tomllib.loads(toml) == {
-        "model": model.to_dict(),
+        "model": family.config.to_dict(),
         "train": train_config.to_dict(),
         "outer": outer_config.to_dict(),
     }
     (tmp_path / "mine.toml").write_text(toml)
-    assert load_preset(tmp_path / "mine.toml") == (model, train_config, outer_config)
+    mine = load_preset(tmp_path / "mine.toml")
+    assert (mine.model, mine.train, mine.outer) == (family.config, train_config, outer_config)
     assert run("init", "--show", tmp_path / "mine.toml")[1] == toml
 
 
@@ -103,7 +104,8 @@ def test_shown_preset_gives_same_run_id(
 
 
 def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
-    sections = [config.to_dict() for config in load_preset("tiny")]
+    tiny = load_preset("tiny")
+    sections = [config.to_dict() for config in (tiny.model, tiny.train, tiny.outer)]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
     changed[0] |= {"merges": Tokenizer([(ord("d"), ord("e"))]).to_base64()}
     changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density

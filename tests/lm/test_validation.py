@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import spikemesh
-from spikemesh.errors import DataError, SpikemeshError, StoreFull
+from spikemesh.errors import DataError, InsufficientMemory, SpikemeshError
 from spikemesh.lm import validation
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
@@ -54,7 +54,7 @@ def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_
     assert last.bits_per_byte in [metric.value for metric in list_metrics(stats)]
 
 
-def test_scoring_needs_the_private_text_and_enough_disk_space(
+def test_scoring_needs_the_private_text_and_enough_memory(
     text: Path,  # noqa: F811
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -76,6 +76,11 @@ def test_scoring_needs_the_private_text_and_enough_disk_space(
     # The sealer survives only errors of this class.
     with pytest.raises(SpikemeshError):
         score(np.full_like(theta, np.inf), SILENT)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=theta.nbytes))
-    with pytest.raises(StoreFull):
+    failure = RuntimeError("DefaultCPUAllocator: can't allocate memory")
+    monkeypatch.setattr("spikemesh.lm.train.evaluation.next_token_nats", Mock(side_effect=failure))
+    with pytest.raises(InsufficientMemory):
+        score(theta, SILENT)
+    monkeypatch.setattr("spikemesh.utils.files.capacity.MARGIN_BYTES", 0)
+    monkeypatch.setattr("spikemesh.utils.files.capacity.available_memory_bytes", lambda: theta.nbytes // 2)
+    with pytest.raises(SpikemeshError, match="would take"):
         score(theta, SILENT)

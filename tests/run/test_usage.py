@@ -38,7 +38,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     )
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
-    usage = estimate_usage(preset.model, preset.train, device, LISTING, num_threads=0)
+    usage = estimate_usage(preset.family, preset.train, device, LISTING, num_threads=0)
     notice = describe_usage(Path("node"), genesis, config, usage)
     scenario = Scenario(
         num_workers=num_workers,

@@ -31,8 +31,8 @@ from spikemesh.diloco.rounds.regressions import Evaluate
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset
+from spikemesh.lm.registry import DEFAULT_FAMILY
 from spikemesh.lm.worker import TrainingSetup
-from spikemesh.models.loading import ARCHITECTURE
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import save_admin_key
@@ -116,7 +116,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
             admin=admin.id,
             founder=founder,
             default_invite=invite.id,
-            architecture=ARCHITECTURE,
+            architecture=DEFAULT_FAMILY,
             model={},
             train={},
             outer={},

@@ -6,6 +6,7 @@ have done to the model. It never includes the run's validation set, because an u
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,9 +18,13 @@ from spikemesh.errors import DataError
 from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.presets import read_preset
 from spikemesh.lm.reference import check_reference
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.run.capacity import WEIGHT_BYTES
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, encode_dataset
 from spikemesh.run.model_functions import Evaluator
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.coordinates import is_finite
+from spikemesh.utils.files.capacity import require_memory
 
 if TYPE_CHECKING:
     from spikemesh.lm.data.random_text import RandomText
@@ -34,7 +39,7 @@ MAX_SAMPLE_COST = 1 << 34
 """The limit on the sample's bytes times the model's trainable parameters. `MIN_SAMPLE_BYTES` takes precedence."""
 
 
-def open_eval_text(genesis: Genesis, config: NodeConfig) -> RandomText:
+def open_eval_text(genesis: Genesis, config: NodeConfig, chat_template: ChatTemplate | None = None) -> RandomText:
     """Open the node's `eval_data`, or else its own dataset, or else the run's. The places that it reads are secret.
 
     Raises:
@@ -57,8 +62,9 @@ def open_eval_text(genesis: Genesis, config: NodeConfig) -> RandomText:
         # Without a location, this lists the standard library. Any text shows a harmful update better than none.
         listing, _ = list_dataset(decode_dataset(location) if location else None, config.column)
         files = DatasetFiles(listing, retrier, Permissions.for_own(listing))
+    reader = PieceReader(files, excluded=dataset.excluded, chat_template=chat_template)
     # Without a seed, the generator takes its state from the operating system.
-    return RandomText(PieceReader(files, excluded=dataset.excluded), np.random.default_rng())
+    return RandomText(reader, np.random.default_rng())
 
 
 def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
@@ -67,19 +73,23 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     Raises:
         DataError: If the text cannot be read.
         InvalidData: If the run's model is not one that this version of spikemesh can build.
+        SpikemeshError: If this machine lacks torch, the run's code, or the memory for the weights and a module.
     """
     preset = read_preset(genesis)
+    require_memory(2 * WEIGHT_BYTES * genesis.num_coordinates, "measuring this model")
     check_reference(preset.family, genesis)
     from spikemesh.lm.data import take_spaced_pieces
     from spikemesh.lm.train.evaluation import load_on_cpu, score_documents
 
-    text = open_eval_text(genesis, config).read_text()
+    text = open_eval_text(genesis, config, preset.family.chat_template).read_text()
     # A larger model gets a smaller sample, so that measuring an update does not take too long.
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
     sample = take_spaced_pieces(text, num_pieces=num_bytes // SEQUENCE_BYTES, piece_bytes=SEQUENCE_BYTES)
 
     def evaluate(theta: npt.NDArray[np.float32]) -> float:
         # A poisoned model can overflow. The loss is then infinite or NaN.
+        if not is_finite(theta):
+            return math.nan
         score = score_documents(load_on_cpu(preset.family, theta), sample, seq_len=preset.train.seq_len)
         return score.total_nats / score.num_bytes
 

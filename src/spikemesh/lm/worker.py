@@ -30,7 +30,8 @@ from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import require_extras
 from spikemesh.lm.family import describe_size
 from spikemesh.lm.reference import check_device, check_reference
-from spikemesh.lm.registry import has_family, read_family
+from spikemesh.lm.registry import explain_errors, find_family, has_family, read_family
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
@@ -64,10 +65,14 @@ class TrainingSetup:
     config: NodeConfig
     dataset: WorkerDataset | None = None
     """The node's own dataset. If it has none, `accept_run` puts the run's here."""
+    load_dataset: Callable[..., WorkerDataset] | None = None
+    """Samples the node's own dataset again, given the run's `chat_template`."""
     is_new_node: bool = False
     pause_on_battery: bool = False
     plan: DevicePlan | None = None
     """The device, precision and micro-batch size, once `plan_device` has chosen them."""
+    chat_template: ChatTemplate | None = None
+    """The model's template, once `plan_device` has read it."""
     state_bytes: int = 0
     """The size of one saved training state, once `plan_device` has estimated it."""
     usage: TrainingUsage | None = None
@@ -86,9 +91,12 @@ class TrainingSetup:
         """Choose a device for the run's model. Return None if only its own script can train it, with `attach`."""
         if not has_family(genesis):
             return None
-        read_family(genesis)  # Missing code is a more basic problem than a missing dataset.
+        find_family(genesis.architecture)  # Missing code is a more basic problem than a missing dataset.
         if self.dataset is not None:
-            return plan_device(self, genesis)
+            dataset = self.dataset
+            if dataset.has_conversations and self.load_dataset and (template := read_family(genesis).chat_template):
+                dataset = self.load_dataset(chat_template=template)
+            return plan_device(replace(self, dataset=dataset), genesis)
         from spikemesh.lm.data.files import Retrier
         from spikemesh.lm.worker_data import get_run_dataset
 
@@ -134,7 +142,8 @@ def prepare_training(
         return training
     from spikemesh.lm.worker_data import load_own_dataset
 
-    return replace(training, dataset=load_own_dataset(folder, config, is_explicit=is_data_explicit, progress=progress))
+    load_dataset = partial(load_own_dataset, folder, config, is_explicit=is_data_explicit)
+    return replace(training, dataset=load_dataset(progress=progress), load_dataset=load_dataset)
 
 
 def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
@@ -160,7 +169,8 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     # the thread must be new, because the threads that torch has started from the old one keep their priority.
     if device == "cpu":
         thread = make_low_priority_thread(training.config.nice)
-    plan = thread.submit(_choose_plan, training.config, genesis, screens_guests=False).result()
+    with explain_errors(family.name):  # The estimate of the memory is the first to run the module.
+        plan = thread.submit(_choose_plan, training.config, genesis, is_sealer=False).result()
     thread.submit(check_reference, family, genesis).result()
     thread.submit(check_device, family, train_config, plan).result()
     state_bytes = estimate_state_bytes(family, train_config)
@@ -168,10 +178,12 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     if training.dataset is not None:
         listing = training.dataset.listing
         usage = estimate_usage(family, train_config, plan, listing, num_threads=training.config.threads)
-    return replace(training, plan=plan, thread=thread, state_bytes=state_bytes, usage=usage)
+    return replace(
+        training, plan=plan, thread=thread, state_bytes=state_bytes, usage=usage, chat_template=family.chat_template
+    )
 
 
-def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) -> DevicePlan:
+def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool) -> DevicePlan:
     from spikemesh.lm.train import TrainConfig, plan_training
 
     return plan_training(
@@ -180,7 +192,8 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, screens_guests: bool) 
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
-        screens_guests=screens_guests,
+        scores_model=is_sealer,
+        screens_guests=is_sealer and genesis.is_public,
     )
 
 
@@ -191,7 +204,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     config = training.config
     dataset = training.dataset
     assert dataset is not None, "call accept_run first"
-    opened = OpenDataset(dataset, session.node.ledger.genesis, session.folder)
+    opened = OpenDataset(dataset, session.node.ledger.genesis, session.folder, training.chat_template)
     thread = training.get_or_make_thread()
     try:
         trainer = await asyncio.wrap_future(thread.submit(build_trainer, session, training, opened))
@@ -276,8 +289,9 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     from spikemesh.lm.data.documents import ConcatenatedText
     from spikemesh.lm.dataset_setup import describe_tokens
     from spikemesh.lm.train import TrainConfig, Trainer
+    from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
     from spikemesh.lm.train.data_parallel import send_setup
-    from spikemesh.lm.train.device import SMALL_MODEL_PARAMETERS, find_gpu_problem
+    from spikemesh.lm.train.device import find_gpu_problem
 
     config = training.config
     if config.threads:
@@ -298,10 +312,10 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         bytes_per_token = tokenized.bytes_per_token
         events.emit(describe_tokens(tokenized))
     events.emit(dataset.describe(bytes_per_token))
-    # In a public run, a sealer needs memory to screen the updates of uninvited workers (guests). `plan_device` could
-    # not know the node's role yet, so choose again.
-    if genesis.is_public and session.node.role == "sealer":
-        plan = _choose_plan(config, genesis, screens_guests=True)
+    # A sealer needs memory to score the validation set, and to screen the updates of uninvited workers (guests).
+    # `plan_device` could not know the node's role yet, so choose again. The node of `doctor --bench` does neither.
+    if session.node.role == "sealer" and (genesis.is_public or session.model.make_scorer is not None):
+        plan = _choose_plan(config, genesis, is_sealer=True)
     size = describe_size(family)
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
     wants_gpu = config.device == "auto" and family.num_parameters >= SMALL_MODEL_PARAMETERS

@@ -26,14 +26,17 @@ from spikemesh.diloco.rounds import manager as rounds
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data.documents import Bytes
-from spikemesh.lm.train import InnerOptimizer, TBPTTRunner, TrainConfig, Trainer
+from spikemesh.lm.train import TrainConfig, Trainer, TrainingStep
+from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.lm.worker import run_loop
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.models.spiking.model.weights import Floats
 from spikemesh.notices import Notice
 from spikemesh.swarm.crdt.moderation import Rollback
 from tests import hang
+from tests.lm.train.test_trainer import HEAD_NAME, get_adam_state
 from tests.support.lone_node import open_lone_node, receive_foreign_update
 from tests.swarm.node.cluster import USER_PAUSE
 
@@ -42,8 +45,8 @@ LAG_STEPS = 2
 LOOP_THREAD = "the loop"
 DEVICE_METHODS = {
     DeviceWeights: ("read_into", "write", "add", "stash"),
-    InnerOptimizer: ("reset", "floor_second_moments", "state", "load_state"),
-    TBPTTRunner: ("reset",),  # With several ranks, it sends a message to the others.
+    InnerOptimizer: ("floor_second_moments", "state", "load_state"),
+    TrainingStep: ("reset",),  # With several ranks, it sends a message to the others.
 }
 
 
@@ -82,7 +85,7 @@ class Session:
             ThreadPoolExecutor(1, LOOP_THREAD) as thread,
         ):
             self.trainer = await asyncio.wrap_future(thread.submit(self._build))
-            self.trainer._runner.train_step = self._step  # type: ignore[method-assign, assignment]
+            self.trainer.step.run_next = self._step  # type: ignore[method-assign, assignment]
             run = self.trainer.run
 
             def keep_hook(hook: StepHook, *args: Any) -> None:
@@ -103,15 +106,16 @@ class Session:
                 self.records = sorted(self.node.ledger.records, key=lambda record: record.body.seq)
                 self.merged = self.read_merged()
 
-    def _step(self, model: torch.nn.Module, optimizer: InnerOptimizer, step: int, lr: float) -> StepReport:
+    def _step(self, _: object, lr: float) -> StepReport:
+        model = self.trainer.model
+        step = self.trainer.learner.step
         self.actions.pop(step, lambda: None)()
-        if optimizer.num_steps == 0:
+        if not get_adam_state(self.trainer, "step"):
             self.fresh_starts.append(ParameterVector(model)[:])
         generator = torch.Generator().manual_seed(step)
         for values in model.parameters():
             values.grad = torch.randn(values.shape, generator=generator)
-        with torch.no_grad():
-            optimizer.step(lr)
+        self.trainer.step.optimizer.step(lr)
         self.learning_rates.append(lr)
         return StepReport(loss=1.0, num_tokens=CONFIG.seq_len, num_bytes=CONFIG.seq_len)
 
@@ -158,7 +162,7 @@ def make_session(
         for name in names:
             monkeypatch.setattr(owner, name, check_thread(getattr(owner, name)))
     monkeypatch.setattr(rounds, "PAUSE_POLL_S", 0.01)
-    build = partial(Trainer, config, CONFIG, OuterConfig(), initial_weights, text, seed=0, held_out=text)
+    build = partial(Trainer, SpikingFamily(config), CONFIG, OuterConfig(), initial_weights, text, seed=0, held_out=text)
 
     def make(*, in_background: bool = True) -> Session:
         return Session(tmp_path / str(in_background), initial_weights, build, in_background=in_background)
@@ -172,8 +176,8 @@ def assert_same_training(ours: Session, theirs: Session, theta: Floats) -> None:
         (record.body.round, record.body.num_tokens) for record in theirs.records
     ]
     assert np.linalg.norm(ours.merged - theirs.merged) < 0.03 * np.linalg.norm(theirs.merged - theta)
-    for name, moments in theirs.trainer._optimizer.exp_avg_sq.items():
-        assert torch.equal(ours.trainer._optimizer.exp_avg_sq[name], moments)
+    for name, moments in get_adam_state(theirs.trainer, "exp_avg_sq").items():
+        assert torch.equal(get_adam_state(ours.trainer, "exp_avg_sq")[name], moments)
 
 
 def test_background_trains_and_measures_like_the_foreground(make_session: MakeSession, initial_weights: Floats) -> None:
@@ -327,7 +331,7 @@ def test_rollback_during_publishing_restarts_from_the_kept_weights(
     session.run()
     assert np.array_equal(session.fresh_starts, [initial_weights, initial_weights])
     assert session.node.ledger.records.num_visible == CONFIG.num_updates
-    assert session.trainer._optimizer.num_steps == CONFIG.num_steps
+    assert get_adam_state(session.trainer, "step")[HEAD_NAME] == CONFIG.num_steps
 
 
 def test_pause_frees_the_cached_gpu_memory(make_session: MakeSession, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,8 +29,8 @@ def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> l
     patch.setattr(data_parallel, "Ranks", lambda: MagicMock(rank=1, size=2))
     patch.setattr(data_parallel, "plan_training", Mock(return_value=DevicePlan(micro_batch=1)))
     ranks = data_parallel.init_ranks()
-    config, train_config, _ = load_preset("tiny")
-    data_parallel.send_setup(ranks, config, train_config, DevicePlan(device=device, micro_batch=1), micro_batch=3)
+    family, train_config, _ = load_preset("tiny")
+    data_parallel.send_setup(ranks, family, train_config, DevicePlan(device=device, micro_batch=1), micro_batch=3)
     ranks.receive.side_effect = [*ranks.send.call_args.args, RuntimeError("connection closed")]
     data_parallel.follow(ranks)
     assert data_parallel.plan_training.call_args.kwargs["micro_batch"] == 3, "the user's option applies to all ranks"
@@ -71,15 +71,15 @@ rank = 0 if os.fork() else 1  # Both ranks thus share the time of the imports.
 dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2)
 ranks = Ranks()
 preset = load_preset("tiny")
-theta = np.zeros(preset.model.layout.num_parameters, np.float32)
-backward = "accumulation.GradientAccumulator.backward"
+theta = np.zeros(preset.family.num_parameters, np.float32)
+backward = "step.DeviceModel.backward"
 for failing_rank, name in (1, "data_parallel.check_device"), (1, backward), (0, backward):
     failure = patch(f"spikemesh.lm.train.{name}", Mock(side_effect=SpikemeshError("the GPU is faulty.")))
     if rank == failing_rank:
         failure.start()
     try:
         if rank == 0:
-            data_parallel.send_setup(ranks, preset.model, preset.train, DevicePlan(micro_batch=1))
+            data_parallel.send_setup(ranks, preset.family, preset.train, DevicePlan(micro_batch=1))
             Trainer(*preset, theta, np.zeros(1000, np.uint8), seed=0, ranks=ranks).train_step(0.0)
         else:
             data_parallel.follow(ranks)

@@ -10,14 +10,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 
 import spikemesh
-from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.lm.family import Family
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
 from spikemesh.lm.train.device import plan_screening
-from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.lm.train.memory import estimate_device_bytes, estimate_screening_bytes
 from tests.hang import HANG_S
 
 AUTO = {"device": "auto", "precision": "auto"}
@@ -42,10 +43,13 @@ class Machine:
         choose: Callable[..., DevicePlan] = plan_training,
         **options: object,
     ) -> DevicePlan:
-        config, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": 512})
+        family, train_config, _ = load_preset(preset, {"train.batch_size": batch_size, "train.seq_len": 512})
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(device, "available_memory_bytes", lambda: int(self.host_gb * 1e9))
-            patch.setattr(device, "find_fused_problem", lambda *_: None if self.has_triton else "not supported")
+            patch.setattr(
+                "spikemesh.models.spiking.model.fused_check.find_fused_problem",
+                lambda *_: None if self.has_triton else "not supported",
+            )
             patch.setattr(device, "_can_compute", lambda _: self.has_gpu_kernels)
             patch.setattr(device, "_is_mps_faster", lambda *_: self.is_mps_faster)
             patch.setattr(torch.cuda, "is_available", lambda: self.gpu == "cuda")
@@ -56,7 +60,7 @@ class Machine:
             patch.setattr(torch.backends.mps, "is_available", lambda: self.gpu == "mps")
             patch.setattr(torch.mps, "recommended_max_memory", lambda: int(self.gpu_gb * 1e9))
             patch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: self.has_cpu_bf16)
-            return choose(config, train_config, **options)
+            return choose(family, train_config, **options)
 
 
 @pytest.mark.long
@@ -98,7 +102,7 @@ def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
 @pytest.mark.parametrize("name", ["auto", "mps"])
 def test_sealer_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It plans its screening in another thread, when the first guest submits an update."""
-    config, train_config, _ = load_preset("25m")
+    family, train_config, _ = load_preset("25m")
     used_devices = []
 
     def make_ones(size: int, device: str) -> torch.Tensor:
@@ -112,8 +116,8 @@ def test_sealer_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypat
     monkeypatch.setattr(device, "available_memory_bytes", lambda: 10**11)
     device._can_compute.cache_clear()
     try:
-        assert device.select_device(name, config, train_config) == "mps"
-        assert plan_screening(config, train_config, device=name, precision="auto", is_training=True).device == "cpu"
+        assert device.select_device(name, family, train_config) == "mps"
+        assert plan_screening(family, train_config, device=name, precision="auto", is_training=True).device == "cpu"
     finally:
         device._can_compute.cache_clear()
     assert used_devices == ["mps"]
@@ -124,17 +128,17 @@ def test_the_apple_gpu_is_timed_against_the_cpu(
     mps_s: float | None, expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The CPU is really timed. With None, the GPU lacks an operation."""
-    time_block = device._time_block
+    time_gradient = device._time_gradient
 
-    def time_either(config: ModelConfig, num_sequences: int, name: str) -> float:
+    def time_either(family: Family, num_sequences: int, name: str) -> float:
         if name == "cpu":
-            return time_block(config, num_sequences, name)
+            return time_gradient(family, num_sequences, name)
         if mps_s is None:
             raise NotImplementedError("the operator is not implemented for the MPS device")
         return mps_s
 
-    monkeypatch.setattr(device, "_time_block", time_either)
-    assert device._is_mps_faster.__wrapped__(load_preset("nano").model, 2) is expected
+    monkeypatch.setattr(device, "_time_gradient", time_either)
+    assert device._is_mps_faster.__wrapped__(load_preset("nano").family, 2) is expected
 
 
 @pytest.mark.parametrize("has_triton", [False, True])
@@ -164,7 +168,7 @@ def test_sealer_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
     screening = t4.plan("1b", 64, choose=plan_screening, is_training=True, **AUTO)
     training = t4.plan("1b", 64, screens_guests=True)
     assert screening.device == training.device == "cuda"
-    assert screening.estimate_screening_bytes(*configs) + training.estimate_bytes(*configs) <= 0.85 * 15e9
+    assert estimate_screening_bytes(*configs, screening) + estimate_device_bytes(*configs, training) <= 0.85 * 15e9
 
 
 @pytest.mark.long
@@ -232,7 +236,7 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
 @pytest.mark.parametrize("allow_fused", [False, True])
 @pytest.mark.parametrize("preset", ["25m", "1b", "10b"])
 def test_the_benchmark_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:
-    config, train_config, _ = load_preset(preset, {"train.batch_size": 64, "train.seq_len": 512})
+    family, train_config, _ = load_preset(preset, {"train.batch_size": 64, "train.seq_len": 512})
     t4 = Machine(gpu="cuda", gpu_gb=T4.free_bytes / 1e9, has_triton=True)
-    plan = plan_for_t4(config, train_config, allow_fused=allow_fused)
+    plan = plan_for_t4(family, train_config, allow_fused=allow_fused)
     assert plan == t4.plan(preset, 64, allow_fused=allow_fused) and plan.fused == allow_fused

@@ -13,6 +13,7 @@ from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
 from spikemesh.models.spiking.model import SpikingLM, initialize
+from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG
 
 
@@ -27,7 +28,7 @@ def test_loss_is_the_total_over_all_tokens_divided_by_their_bytes(text: Bytes) -
     log_p = torch.log_softmax(logits, 2).gather(2, torch.from_numpy(targets).unsqueeze(2))
     num_bytes = len(tokenizer.decode(targets.flatten()))
     assert num_bytes > 1.2 * targets.size
-    assert evaluate_loss(model, sequences) == pytest.approx(-float(log_p.sum()) / num_bytes, rel=1e-5)
+    assert evaluate_loss(on_device(model), sequences) == pytest.approx(-float(log_p.sum()) / num_bytes, rel=1e-5)
 
 
 @pytest.mark.parametrize("documents", [[b" the" * 1280, b"#" * 5120], [b"er"]], ids=["long and short tokens", "tiny"])
@@ -36,11 +37,11 @@ def test_held_out_loss_gives_each_byte_the_same_weight(documents: list[bytes]) -
     model = SpikingLM(FULL_CONFIG.replace(copy_length=0, num_layers=1))  # Its matrices are zero.
     text = b"".join(documents)
     expected = math.log(FULL_CONFIG.vocab_size) * len(FULL_CONFIG.tokenizer.encode(text)) / len(text)
-    assert held_out_loss(model, ConcatenatedText(documents)) == pytest.approx(expected, rel=0.005)
+    assert held_out_loss(on_device(model), ConcatenatedText(documents)) == pytest.approx(expected, rel=0.005)
 
 
 def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
-    model = make_trainer().model
+    model = make_trainer().step.model
     assert held_out_loss(model, text[:3000]) == held_out_loss(model, text[:3000])
 
 

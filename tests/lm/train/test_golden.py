@@ -8,9 +8,9 @@ import numpy as np
 import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.train import TrainConfig, make_optimizer
+from spikemesh.lm.train import Batch, TrainConfig, TrainingStep
 from spikemesh.models.spiking.model import ModelConfig, initialize
-from tests.lm.train.reference import train_step
+from tests.lm.train.reference import on_device
 from tests.support.tokenizer import make_tokenizer
 
 GOLDEN = (4.74012, 4.89414, 3.80795, 2.54015, 2.19850, 2.09774, 1.69083, 1.74055)
@@ -26,7 +26,7 @@ def test_golden_loss_curve() -> None:
     text = TokenizedText(code, tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
     model = initialize(config, sample, seed=0)
-    optimizer = make_optimizer(model, train_config)
+    training = TrainingStep(on_device(model), train_config)
     losses = []
     for step in range(len(GOLDEN)):
         sequences = sample_batch(
@@ -35,5 +35,6 @@ def test_golden_loss_curve() -> None:
         # A fixed schedule keeps this curve a test of the model and the optimizer alone.
         cosine = 0.5 * (1 + math.cos(math.pi * step / 20))
         lr = train_config.learning_rate * min(1, step) * (0.02 + 0.98 * cosine)
-        losses.append(train_step(model, optimizer, torch.from_numpy(sequences), lr, train_config))
+        report = training.run(Batch(torch.from_numpy(sequences)), lr)
+        losses.append(report.loss * report.num_bytes / report.num_tokens)
     np.testing.assert_allclose(losses, GOLDEN, atol=TOLERANCE)

@@ -79,7 +79,7 @@ def test_plain_step(
     capability: float, has_triton: bool, programs: set[str], slowdown: int, fix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, RTX_3060._replace(capability=capability), is_usable=True)
-    monkeypatch.setattr(device, "find_fused_problem", lambda *_: "some problem")
+    monkeypatch.setattr("spikemesh.models.spiking.model.fused_check.find_fused_problem", lambda *_: "some problem")
     monkeypatch.setattr(gpu_advice, "find_spec", lambda _: has_triton or None)
     monkeypatch.setattr(gpu_advice.shutil, "which", lambda name: name in programs)
     (finding,) = machine.check_gpu()
@@ -89,7 +89,7 @@ def test_plain_step(
 
 def test_working_card_needs_no_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, RTX_3060, is_usable=True)
-    monkeypatch.setattr(device, "find_fused_problem", lambda *_: None)
+    monkeypatch.setattr("spikemesh.models.spiking.model.fused_check.find_fused_problem", lambda *_: None)
     assert [finding.state for finding in machine.check_gpu()] == ["ok"]
 
 

@@ -105,10 +105,10 @@ def test_honest_training_is_never_withheld(
 
 def test_tiny_preset_is_not_withheld(text: Bytes) -> None:
     """A lone worker's first updates are the most harmful honest ones."""
-    model, config, outer_config = load_preset("tiny")
-    sample = sample_batch(TokenizedText(text, model.tokenizer), seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
-    weights = ParameterVector(initialize(model, sample, seed=2))[:]
-    trainer = Trainer(model, config, outer_config, weights, text, seed=7, held_out=text)
+    family, config, outer_config = load_preset("tiny")
+    sample = sample_batch(TokenizedText(text, family.tokenizer), seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    weights = ParameterVector(initialize(family.config, sample, seed=2))[:]
+    trainer = Trainer(family, config, outer_config, weights, text, seed=7, held_out=text)
     assert all(train_round(trainer, number) for number in range(6))
 
 

@@ -1,15 +1,106 @@
-"""Tests for the inner optimizer step."""
+"""Tests for the training step, and for the state that it carries between sequences."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import numpy as np
 import pytest
 import torch
 
 from spikemesh.lm.data import TokenizedText, sample_batch
-from spikemesh.lm.train import TrainConfig, make_optimizer
-from spikemesh.models.spiking.model import ModelConfig, Role, initialize
-from tests.lm.train.reference import train_step
+from spikemesh.lm.data.documents import Bytes, ConcatenatedText
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
+from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.train import (
+    Batch,
+    DeviceModel,
+    DevicePlan,
+    TrainConfig,
+    Trainer,
+    TrainingStep,
+    evaluate_loss,
+    stream_batches,
+)
+from spikemesh.lm.train.modules import seeded
+from spikemesh.lm.train.step import next_token_nats
+from spikemesh.models.spiking.memory import count_carried_state_bytes
+from spikemesh.models.spiking.model import ModelConfig, Role, SpikingLM, initialize
+from tests.lm.train.gru import GruFamily
+from tests.lm.train.reference import on_device
+from tests.models.spiking.model.conftest import CONFIGS
+
+
+@pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
+def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config: ModelConfig, text: Bytes) -> None:
+    """The row's second span must start from the initial state again. Both spans cross several documents."""
+    documents = ConcatenatedText([part.tobytes() for part in np.array_split(text, 2000)])
+    tokenized = TokenizedText(documents, config.tokenizer)
+    sample = sample_batch(tokenized, seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    # Products of different sizes round differently, which can flip a spike in float32.
+    model = initialize(config, sample, seed=2).double()
+    train_config = TrainConfig(batch_size=1, seq_len=40, tbptt_sequences=3)
+    batches = stream_batches(documents, config.tokenizer, train_config, seed=0)
+    twin = stream_batches(documents, config.tokenizer, train_config, seed=0)
+    step = TrainingStep(on_device(model), train_config)
+    for _ in range(2):
+        reports = []
+        sequences = []
+        for _ in range(3):
+            reports.append(step.run_next(batches, 0.0))
+            sequences.append(twin.read_batch().tokens)
+            for _ in range(INTERLEAVE_STEPS - 1):  # The steps in between train on other spans.
+                step.run_next(batches, 0.0)
+                twin.read_batch()
+        span = np.concatenate([sequences[0][:, :1], *(sequence[:, 1:] for sequence in sequences)], 1)
+        num_bytes = len(config.tokenizer.decode(span[0, 1:]))
+        assert END_OF_TEXT in span and num_bytes != 120
+        assert sum(report.num_tokens for report in reports) == 120
+        assert sum(report.num_bytes for report in reports) == num_bytes
+        total_nats = sum(report.loss * report.num_bytes for report in reports)
+        assert total_nats / num_bytes == pytest.approx(evaluate_loss(step.model, span), rel=1e-6)
+
+
+def test_training_without_tbptt_matches_a_plain_loop(make_trainer: Callable[..., Trainer]) -> None:
+    trainer = make_trainer(seed=5)
+    plain = make_trainer(seed=5)
+    losses = trainer.train(3, 0.1)
+    train_config = plain.train_config
+    lr = 0.0
+    for step, statistics in enumerate(losses):
+        batch = plain.batches.read_batch().tokens
+        lr = train_config.compute_lr(0.1 + step / train_config.num_steps, lr)
+        nats, _ = next_token_nats(plain.model, torch.from_numpy(batch))
+        nats.mean().backward()
+        torch.nn.utils.clip_grad_norm_(plain.model.parameters(), train_config.grad_clip)
+        plain.step.optimizer.step(lr)
+        plain.model.zero_grad()
+        assert nats.mean().item() == statistics.loss
+
+
+def test_reset_continues_from_initial_neuron_state(
+    make_trainer: Callable[..., Trainer], train_config: TrainConfig
+) -> None:
+    train_config = train_config.replace(tbptt_sequences=8)
+
+    def compute_loss(*, resets: bool) -> float | None:
+        trainer = make_trainer(train_config=train_config)
+        for _ in range(INTERLEAVE_STEPS):
+            trainer.step.run_next(trainer.batches, 0.0)
+        if resets:
+            trainer.step.reset()
+        return trainer.step.run_next(trainer.batches, 0.0).loss
+
+    continued_loss = compute_loss(resets=False)
+    assert continued_loss != compute_loss(resets=True) == pytest.approx(continued_loss, abs=0.2)
+
+
+@pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
+def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
+    state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
+    tensors = [state.last_tokens, *(tensor for layer in state.layers for tensor in layer.values())]
+    estimates = [count_carried_state_bytes(config, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
+    assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]
 
 
 @pytest.mark.parametrize("width", [32, 64, 128])
@@ -19,9 +110,26 @@ def test_fan_in_scaling_makes_step_size_independent_of_width(tokenized: Tokenize
     sequences = sample_batch(tokenized, seed=1, step=0, batch_size=4, seq_len=64)
     model = initialize(ModelConfig(d_model=width, d_ff=3 * width, density=0.25), sequences[:, :-1], seed=2)
     before = {name: values.detach().clone() for name, values in model.named_parameters()}
-    train_step(model, make_optimizer(model, train_config), torch.from_numpy(sequences), 0.001, train_config)
+    TrainingStep(on_device(model), train_config).run(Batch(torch.from_numpy(sequences)), 0.001)
     for name, matrix in model.config.layout.matrices.items():
         change = (model.get_parameter(name) - before[name]).detach().abs().numpy()
         total_change = change.max() * matrix.fan_in
         assert total_change == pytest.approx(0.001 * 20 * (0.5 if matrix.role is Role.HEAD else 1), rel=0.01)
         assert np.median(change[change > 0]) == pytest.approx(change.max(), rel=0.01)
+
+
+@pytest.mark.parametrize("micro_batch", [1, 2, 3])
+def test_any_recurrent_module_carries_its_state_through_micro_batches(text: Bytes, micro_batch: int) -> None:
+    """Each text is read in two steps, except in the last row, which starts again in the second."""
+    family = GruFamily(GruFamily.Config())
+    with seeded(0):
+        model = DeviceModel(family, family.build(), DevicePlan(micro_batch=micro_batch))
+    step = TrainingStep(model, TrainConfig(tbptt_sequences=2))
+    texts = text[: INTERLEAVE_STEPS * 3 * 5].reshape(INTERLEAVE_STEPS, 3, 5).astype(np.int64)
+    for tokens in texts:
+        step.run(Batch(torch.from_numpy(tokens[:, :3]), torch.tensor([True, True, True])), 0.0)
+    for tokens in texts:
+        report = step.run(Batch(torch.from_numpy(tokens[:, 2:]), torch.tensor([False, False, True])), 0.0)
+        continued = model.compute_nats(tokens[:2])[:, 2:]
+        restarted = model.compute_nats(tokens[2:, 2:])
+        assert report.loss == pytest.approx(np.concatenate([continued, restarted]).mean(), rel=1e-5)

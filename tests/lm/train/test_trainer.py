@@ -16,11 +16,17 @@ from spikemesh.errors import InsufficientMemory, InvalidData
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
-from spikemesh.lm.train.trainer import HEAD_NAME
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
+HEAD_NAME = "head.w_out.weight"
+
+
+def get_adam_state(trainer: Trainer, key: str) -> dict[str, torch.Tensor]:
+    """Return one entry of AdamW's state by the name of each parameter that has taken a step."""
+    (adam,) = trainer.step.optimizer.optimizers
+    return {name: adam.state[values][key] for name, values in trainer.model.named_parameters() if adam.state[values]}
 
 
 def get_live_weights(trainer: Trainer) -> np.ndarray:
@@ -142,7 +148,9 @@ def test_evaluate_measures_the_merged_weights_without_side_effects(
     sequences = take_eval_sequences(tokenized, num_sequences=4, seq_len=32)
     assert other.learner.evaluate(other.learner.outer.merged) is None
     for _ in range(2):
-        assert evaluating.learner.evaluate(evaluating.learner.outer.merged) == evaluate_loss(merged.model, sequences)
+        assert evaluating.learner.evaluate(evaluating.learner.outer.merged) == evaluate_loss(
+            merged.step.model, sequences
+        )
         for trainer in (evaluating, other):
             trainer.train(2, 0.1)
             finish_round(trainer, 1)
@@ -156,6 +164,17 @@ def test_device_without_room_for_an_evaluation_is_explained(
     monkeypatch.setattr(torch.Tensor, "clone", Mock(side_effect=torch.OutOfMemoryError))
     with pytest.raises(InsufficientMemory):
         learner.measure_loss(learner.outer.merged)
+
+
+def test_device_without_room_for_the_saved_moments_is_explained(
+    make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = make_trainer()
+    trainer.train(1, 0.5)
+    state = round_trip_state(trainer)
+    monkeypatch.setattr(torch, "tensor", Mock(side_effect=torch.OutOfMemoryError))
+    with pytest.raises(InsufficientMemory):
+        trainer.load_state(state)
 
 
 def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
@@ -183,7 +202,7 @@ def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
 def test_head_moments_get_a_floor_only_in_a_swarm(make_trainer: Callable[..., Trainer], num_workers: int) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.5)
-    moments = trainer._optimizer.exp_avg_sq
+    moments = get_adam_state(trainer, "exp_avg_sq")
     before = {name: values.clone() for name, values in moments.items()}
     finish_round(trainer, num_workers)
     changed = [name for name, values in moments.items() if not torch.equal(values, before[name])]

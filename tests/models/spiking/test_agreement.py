@@ -11,7 +11,9 @@ from torch import Tensor
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.lm.train import DevicePlan, InnerOptimizer, agreement
+from spikemesh.lm.train import DeviceModel, DevicePlan
+from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.models.spiking import agreement
 from spikemesh.models.spiking.agreement import MAX_ERROR, MAX_LOSS_DIFFERENCE_BPB, compare_with_cpu
 from spikemesh.models.spiking.layers import block_sparse, compiled
 from spikemesh.models.spiking.model import SpikingLM
@@ -24,8 +26,8 @@ PLAN = DevicePlan(precision="bf16", micro_batch=64)
 def test_rounding_stays_well_within_the_limits(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """bf16 rounds more than fp16."""
     monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
-    config, train_config, _ = load_preset(preset)
-    result = compare_with_cpu(config, train_config, PLAN)
+    family, train_config, _ = load_preset(preset)
+    result = compare_with_cpu(family, train_config, PLAN)
     assert 0 < result.error < MAX_ERROR / 2
     assert abs(result.loss_difference_bpb) < MAX_LOSS_DIFFERENCE_BPB / 2
 
@@ -35,15 +37,15 @@ def test_step_uses_the_given_plan_and_a_small_model(monkeypatch: pytest.MonkeyPa
     calls = []
     compute_gradients = agreement._compute_gradients
 
-    def record(model: SpikingLM, batch: Any, plan: DevicePlan) -> Any:
-        assert model.config.embedding_divisor > 1, "the step must have the narrow output layer of the preset"
-        calls.append((plan, model.config.layout.num_parameters))
-        return compute_gradients(model, batch, plan)
+    def record(model: DeviceModel, batch: Any) -> Any:
+        assert model.family.config.embedding_divisor > 1, "the step must have the narrow output layer of the preset"
+        calls.append((model.plan, model.family.num_parameters))
+        return compute_gradients(model, batch)
 
     monkeypatch.setattr(agreement, "_compute_gradients", record)
     plan = DevicePlan(precision="fp16", micro_batch=1, checkpointing=True)
-    config, train_config, _ = load_preset("10b")
-    assert compare_with_cpu(config, train_config, plan).is_close
+    family, train_config, _ = load_preset("10b")
+    assert compare_with_cpu(family, train_config, plan).is_close
     assert plan in dict(calls) and max(size for _, size in calls) < 1e6
 
 
@@ -88,6 +90,6 @@ FAULTS = {
 def test_fault_is_refused(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     inject, culprit = FAULTS[fault]
     inject(monkeypatch)
-    config, train_config, _ = load_preset("1b")
+    family, train_config, _ = load_preset("1b")
     with pytest.raises(SpikemeshError, match=f"{culprit}.*--precision fp32.*--device cpu"):
-        compare_with_cpu(config, train_config, PLAN).require_close("the GPU")
+        compare_with_cpu(family, train_config, PLAN).require_close("the GPU")

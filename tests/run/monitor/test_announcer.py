@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from spikemesh.lm.worker import check_spike_rate
+from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.announcer import POLLS_PER_PROGRESS_UPDATE, Announcer, describe_progress
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
@@ -33,7 +33,7 @@ def make_statistics(*, spike_rate: float = 0.2, **changes: object) -> Any:
         loss=2.1311,
         held_out_loss=2.054,
         eta_s=720.0,
-        notices=tuple(check_spike_rate({"spike_rate": spike_rate})),
+        notices=tuple(load_preset("tiny").family.check_metrics({"spike_rate": spike_rate})),
     )
     fields = {"worker": worker, "num_records": 120, "num_updates": 120, "role": "member"}
     return replace(statistics.make_statistics(), **fields | changes)

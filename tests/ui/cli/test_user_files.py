@@ -28,8 +28,8 @@ def write_as_on_windows(path: Path, text: str, encoding: str) -> Path:
 def test_options_and_presets_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     write_as_on_windows(tmp_path / "config.toml", 'name = "Zoë"\nrelay = "none"\n', encoding)
     assert read_node_config(tmp_path).name == "Zoë"
-    preset = write_as_on_windows(tmp_path / "preset.toml", format_preset("tiny"), encoding)
-    assert load_preset(preset) == load_preset("tiny")
+    preset = write_as_on_windows(tmp_path / "preset.toml", format_preset("tiny", load_preset("tiny")), encoding)
+    assert format_preset(preset, load_preset(preset)) == format_preset("tiny", load_preset("tiny"))
 
 
 @editor_encodings

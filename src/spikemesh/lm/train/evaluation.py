@@ -34,7 +34,7 @@ MAX_PART_COST = 1 << 35
 def load_on_cpu(family: Family, theta: Vector) -> DeviceModel:
     """Return a model in float32 on the CPU, whose losses every machine can reproduce."""
     require_memory(4 * family.num_parameters, "this model")
-    with explain_out_of_memory():
+    with explain_out_of_memory("the model's weights"):
         return DeviceModel(family, load_module(family, theta), DevicePlan(micro_batch=EVAL_BATCH_SIZE))
 
 
@@ -59,7 +59,7 @@ def score_documents(
             progress.advance(0)
         return total_nats
 
-    with model.evaluating() as forward:
+    with explain_out_of_memory("the model's activations"), model.evaluating() as forward:
         return add_up_losses(score_text, family.tokenizer, documents, block_bytes=4096, progress=progress)
 
 

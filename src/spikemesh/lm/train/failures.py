@@ -51,16 +51,14 @@ class LossScale:
 
 
 @contextmanager
-def explain_out_of_memory() -> Iterator[None]:
+def explain_out_of_memory(what: str = "the model's weights and optimizer state") -> Iterator[None]:
     """Raise `InsufficientMemory` if an allocation fails. Use this where a smaller micro-batch would not help."""
     try:
         yield
     except (RuntimeError, MemoryError) as error:
         if not is_out_of_memory(error):
             raise
-        raise InsufficientMemory(
-            "the model's weights and optimizer state do not fit in memory.", hint=MEMORY_HINT
-        ) from error
+        raise InsufficientMemory(f"{what} do not fit in memory.", hint=MEMORY_HINT) from error
 
 
 def is_out_of_memory(error: Exception) -> bool:

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
+from blake3 import blake3
 from torch import Tensor, nn
 from torch.optim import AdamW, Optimizer
 
@@ -23,6 +24,7 @@ from spikemesh.lm.train.muon import Muon
 from spikemesh.swarm.codec import LazyTensor, Tensors
 
 INDEX_KEY = "inner.index"
+INDEX_HASH_BYTES = 32
 DTYPES = {getattr(torch, name): name for name in ("float16", "float32", "float64", "uint8", "int8", "int32", "int64")}
 
 Scalar = bool | int | float | None
@@ -99,7 +101,7 @@ class InnerOptimizer:
         self._slots: list[_Slot] = []
         for optimizer in optimizers:
             for group in optimizer.param_groups:
-                group.setdefault("lr_multiplier", group["lr"] / (train.learning_rate or 1))
+                group["lr_multiplier"] = group["lr"] / (train.learning_rate or 1)  # A family may have changed `lr`.
                 self._groups.append(group)
                 self._slots += [_Slot(optimizer, parameter) for parameter in group["params"]]
         self._copies: dict[str, npt.NDArray[Any]] = {}
@@ -108,9 +110,9 @@ class InnerOptimizer:
         """Update the parameters that have gradients, which may be overwritten."""
         for group in self._groups:
             group["lr"] = lr * group["lr_multiplier"]
-            if self._train.swarm_beta1:  # In a swarm, the outer optimizer adds momentum too.
-                _set_momentum(group, self._train.swarm_beta1 if self.in_swarm else self._train.beta1)
         for optimizer in self.optimizers:
+            if self._train.swarm_beta1:  # In a swarm, the outer optimizer adds momentum too.
+                _set_momentum(optimizer, self._train.swarm_beta1 if self.in_swarm else self._train.beta1)
             optimizer.step()
 
     def floor_second_moments(self) -> None:
@@ -157,7 +159,8 @@ class InnerOptimizer:
         groups = [{key: value for key, value in group.items() if type(value) in (int, float)} for group in self._groups]
         index = _Index([slot.describe() for slot in self._slots], states, groups, self.in_swarm)
         arrays = {key: self._concatenate(key, tensors, copy=copy) for key, tensors in vectors.items()}
-        return {INDEX_KEY: np.frombuffer(msgspec.msgpack.encode(index), np.uint8), **arrays}
+        encoded = msgspec.msgpack.encode(index)
+        return {INDEX_KEY: np.frombuffer(blake3(encoded).digest() + encoded, np.uint8), **arrays}
 
     def _concatenate(self, key: str, tensors: list[Tensor], *, copy: bool) -> npt.NDArray[Any] | LazyTensor:
         dtype = np.dtype(DTYPES[tensors[0].dtype])
@@ -196,7 +199,12 @@ class InnerOptimizer:
 
     def _read_index(self, state: State) -> _Index:
         try:
-            index = msgspec.msgpack.decode(state[INDEX_KEY][:].tobytes(), type=_Index)
+            data = state[INDEX_KEY][:].tobytes()
+            encoded = data[INDEX_HASH_BYTES:]
+            # Only an optimizer knows which keys and shapes are right, and it would fail on others after every restart.
+            if not data.startswith(blake3(encoded).digest()):
+                raise ValueError("wrong hash")
+            index = msgspec.msgpack.decode(encoded, type=_Index)
         except (KeyError, msgspec.MsgspecError, ValueError) as error:
             raise InvalidData(f"the saved training state is damaged: it has no valid index ({error})") from error
         if index.owners != [slot.describe() for slot in self._slots] or len(index.groups) != len(self._groups):
@@ -209,11 +217,12 @@ class InnerOptimizer:
         return index
 
 
-def _set_momentum(group: dict[str, Any], momentum: float) -> None:
-    if "betas" in group:
-        group["betas"] = (momentum, *group["betas"][1:])
-    elif group.get("momentum"):
-        group["momentum"] = momentum
+def _set_momentum(optimizer: Optimizer, momentum: float) -> None:
+    for group in optimizer.param_groups:
+        if "betas" in group:
+            group["betas"] = (momentum, *group["betas"][1:])
+        elif group.get("momentum") or isinstance(optimizer, Muon):  # Others keep no buffer for a momentum of 0.
+            group["momentum"] = momentum
 
 
 def _read_tensor(tensor: Tensor) -> npt.NDArray[Any]:

@@ -109,6 +109,8 @@ class TrainingStep:
     def reset(self) -> None:
         """Forget the optimizers' moments and the carried states."""
         in_swarm = self.optimizer.in_swarm
+        for optimizer in self.optimizer.optimizers:  # In a reference cycle, it would keep its memory for a long time.
+            optimizer.state.clear()
         self.optimizer = self._make_optimizer()
         self.optimizer.in_swarm = in_swarm
         self._states.extend([None] * INTERLEAVE_STEPS)
@@ -117,7 +119,8 @@ class TrainingStep:
         family = self.model.family
         options = {tensor.name: family.get_param_group(tensor, self.config) for tensor in family.tensors}
         groups = group_parameters(self.model.module, options, self.config)
-        return InnerOptimizer(family.make_optimizers(groups, self.config, self.model.plan), self.config)
+        with explain_out_of_memory():
+            return InnerOptimizer(family.make_optimizers(groups, self.config, self.model.plan), self.config)
 
 
 class DeviceModel:
@@ -136,6 +139,10 @@ class DeviceModel:
         self, family: Family, module: nn.Module, plan: DevicePlan, on_shrink: Callable[[DevicePlan], None] | None = None
     ) -> None:
         self.family = family
+        # Fused optimizers, collectives and copies from a GPU all take a tensor's elements in the order of its memory.
+        for values in module.parameters():
+            if not values.is_contiguous():
+                values.data = values.data.contiguous()
         with explain_out_of_memory():
             self.module = module.to(plan.device).train()
         self.plan = plan

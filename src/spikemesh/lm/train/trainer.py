@@ -225,7 +225,8 @@ class Trainer(LocalModel):
 
     def load_state(self, state: State) -> None:
         check_state(state, {"lrs": ((2,), np.float64)})
-        self.step.optimizer.load_state(state)
+        with explain_out_of_memory():
+            self.step.optimizer.load_state(state)
         self._last_lr, self._round_lr = state["lrs"][0:2].tolist()
 
 

@@ -16,7 +16,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, DataError, InvalidData, ModerationError, StoreCorrupt, TicketError
+from spikemesh.errors import (
+    BlobMissing,
+    ModerationError,
+    SpikemeshError,
+    StoreCorrupt,
+    TicketError,
+)
 from spikemesh.run.admin.execution import Command, Reply
 from spikemesh.run.admin.history import add_update_, to_finite
 from spikemesh.run.admin.outcome import Outcome, compare
@@ -185,6 +191,6 @@ def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) 
         return None
     try:
         return make_evaluator(genesis, folder.read_config())
-    except (DataError, InvalidData) as error:
+    except SpikemeshError as error:  # The admin must be able to act on a machine that cannot run the model.
         logging.getLogger(__name__).warning("cannot measure the evaluation loss: %s", error)
         return None

@@ -24,7 +24,7 @@ from spikemesh.utils.progress import Progress
 Score = Callable[[Vector, Progress], float]
 """Maps the merged weights to their loss on the run's validation set, in nats per byte.
 
-It raises `SpikemeshError` if it lacks the text or the disk space. It must call `advance` on the `Progress` often,
+It raises `SpikemeshError` if it lacks the text, code or memory. It must call `advance` on the `Progress` often,
 because that call raises an exception to stop it.
 """
 

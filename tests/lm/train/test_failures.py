@@ -9,15 +9,16 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from spikemesh.lm.train.accumulation import MAX_NON_FINITE_STEPS, Batch, GradientAccumulator, accumulate_gradients
 
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
-from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer
+from spikemesh.lm.train import Batch, DevicePlan, TrainConfig, Trainer
+from spikemesh.lm.train.failures import MAX_NON_FINITE_STEPS
 from spikemesh.models.spiking.layers import compiled
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
+from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG
 
 MakeTrainer = Callable[..., Trainer]
@@ -62,7 +63,7 @@ def test_gradient_and_carried_state_do_not_depend_on_the_plan(
         batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])
     results = []
     for plan in (DevicePlan(micro_batch=5), DevicePlan(micro_batch=micro_batch, checkpointing=checkpointing)):
-        loss, state = accumulate_gradients(model, batch, plan)
+        loss, state = on_device(model, plan).accumulate_gradients(batch)
         results.append((loss, get_gradient(model), vars(state)))
     torch.testing.assert_close(*results, atol=1e-5, rtol=1e-4)
 
@@ -101,7 +102,7 @@ def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
     for trainer in (failing, expected):
         trainer.train(INTERLEAVE_STEPS, 0.5)
     fail_in_backward(failing.model, lambda: failing.plan.micro_batch > 1, error)
-    expected._accumulator.plan = DevicePlan(micro_batch=1)
+    expected.step.model.plan = DevicePlan(micro_batch=1)
     for trainer in (failing, expected):
         trainer.train(2, 0.6)
     assert [plan.micro_batch for plan in plans] == [2, 1]
@@ -145,21 +146,21 @@ def test_fp16_overflow_repeats_the_batch_at_a_lower_scale(make_trainer: MakeTrai
     batch = Batch(make_batch(text))
     gradients = []
     for scale in (2.0**10, 2.0**34):
-        accumulator = GradientAccumulator(DevicePlan(precision="fp16", micro_batch=5))
-        accumulator.loss_scale = scale
-        accumulator.backward(model, batch)
+        half = on_device(model, DevicePlan(precision="fp16", micro_batch=5))
+        half.loss_scale.value = scale
+        half.backward(batch)
         gradients.append(get_gradient(model))
-    assert 2.0**10 < accumulator.loss_scale < 2.0**34
+    assert 2.0**10 < half.loss_scale.value < 2.0**34
     torch.testing.assert_close(*gradients, atol=1e-4, rtol=1e-2)
 
 
 def test_loss_scale_grows_after_enough_good_steps(make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.lm.train.accumulation.LOSS_SCALE_GROWTH_STEPS", 2)
+    monkeypatch.setattr("spikemesh.lm.train.failures.LOSS_SCALE_GROWTH_STEPS", 2)
     for precision, expected in (("fp16", 4.0), ("bf16", 1.0)):
         trainer = make_trainer(plan=DevicePlan(precision=precision, micro_batch=4))
-        trainer._accumulator.loss_scale = 1.0
+        trainer.step.model.loss_scale.value = 1.0
         trainer.train(5, 0.5)
-        assert trainer._accumulator.loss_scale == expected
+        assert trainer.step.model.loss_scale.value == expected
 
 
 def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer) -> None:
