@@ -75,6 +75,7 @@ nav:
       - how-to/volunteer.md
       - how-to/organize.md
       - how-to/train-together.md
+      - how-to/own-architecture.md
       - how-to/attach.md
       - how-to/dashboard.md
       - how-to/group.md
@@ -122,7 +123,6 @@ nav:
           - design/tokenizer.md
           - design/datasets.md
           - design/bucket.md
-          - design/gpu-estimate.md
           - design/speedup.md
           - design/installer.md
           - design/windows-build.md

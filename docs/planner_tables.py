@@ -66,7 +66,6 @@ def render_saturation() -> str:
 
 def render_settings() -> str:
     small = load_preset("25m")
-    # The steps keep their size, because the speed of `10b` has been estimated only for that size.
     small_round_sequences = small.train.inner_steps * small.train.batch_size
     short = {"train.inner_steps": small_round_sequences // load_preset("10b").train.batch_size}
     dense = {"outer.topk_fraction": small.outer.topk_fraction}

@@ -48,7 +48,7 @@ def test_make_results_changes_nothing() -> None:
     assert list(find_changes(ROOT)) == [], "Run `make results`."
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md", "docs/design/gpu-estimate.md"])
+@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md"])
 def test_every_table_of_results_is_generated(name: str) -> None:
     lines = (ROOT / name).read_text().splitlines()
     headers = {line for line, next_line in itertools.pairwise(lines) if next_line.startswith("|--")}

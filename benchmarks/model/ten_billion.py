@@ -46,12 +46,10 @@ from benchmarks.model.support.processes import (
     wait_until,
     write_held_out_text,
 )
-from spikemesh.diloco.outer import OuterConfig
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
-from spikemesh.lm.presets import Preset, load_preset
-from spikemesh.lm.train import TrainConfig
-from spikemesh.models.loading import read_model_config
+from spikemesh.lm.presets import Preset, load_preset, read_preset
+from spikemesh.models.spiking.size import estimate_spiking_size
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -104,10 +102,11 @@ class Experiment:
     _lap_s: float = field(default=0.0, init=False)
 
     def measure_init(self, preset: str, overrides: Mapping[str, object] = {}) -> None:
-        plan = _plan(load_preset(preset, TRAIN | dict(overrides)))
+        configs = load_preset(preset, TRAIN | dict(overrides))
+        plan = _plan(configs)
         shutil.rmtree(self.root / "initial", ignore_errors=True)
         check_space(self.root, plan.disk_bytes + plan.follower_disk_bytes)
-        note = f"{preset}, with {plan.size.num_layers} layers" + " because the disk is small" * bool(overrides)
+        note = f"{preset}, with {configs.model.num_layers} layers" + " because the disk is small" * bool(overrides)
         self.report.record("weights", plan.size.num_weights, "weights", note=note)
         self.report.record("parameters", plan.size.num_parameters, "trainable parameters", note="all others are zero")
         seconds, peak_bytes = create_run(self.root / "initial", preset, {**TRAIN, **overrides}, "--data", PROSE)
@@ -208,8 +207,7 @@ class Experiment:
 
     def _read_plan(self) -> RunPlan:
         genesis = RunFolder.open_existing(self.root / "initial").read_genesis()
-        configs = TrainConfig.from_dict(genesis.train), OuterConfig.from_dict(genesis.outer)
-        return _plan(Preset(read_model_config(genesis), *configs))
+        return _plan(read_preset(genesis))
 
     def _check(self, name: str, value: float, unit: str, note: str) -> None:
         self.report.at_most(name, value, unit, target=self.targets.get(name), note=note)
@@ -235,15 +233,17 @@ def score(model: Path, text: Path) -> float:
 
 
 def compare_with_planner(report: Report, preset: str, parts: Sequence[str]) -> None:
-    plan = _plan(load_preset(preset, TRAIN))
+    configs = load_preset(preset, TRAIN)
+    plan = _plan(configs)
+    spiking = estimate_spiking_size(configs.model)
     estimates = {
         "update": plan.size.update_bytes,
         "memory": plan.size.train_bytes,
         "follower.memory": plan.size.follower_bytes,
         "folder": plan.disk_bytes,
         "follower.folder": plan.follower_disk_bytes,
-        **{f"file.{kind}": num_bytes for kind, num_bytes in plan.size.file_bytes.items()},
-        **{f"generate.{kind}.memory": num_bytes for kind, num_bytes in plan.size.inference_bytes.items()},
+        **{f"file.{kind}": num_bytes for kind, num_bytes in spiking.file_bytes.items()},
+        **{f"generate.{kind}.memory": num_bytes for kind, num_bytes in spiking.inference_bytes.items()},
     }
     for part in parts:
         for line in json.loads((ROOT / f"benchmarks/results/ten_billion.{part}.json").read_text())["results"]:

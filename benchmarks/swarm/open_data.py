@@ -6,7 +6,7 @@ The parts are:
     overlap    how much text 200 emulated workers read twice (4 minutes)
     restarts   how much text a worker repeats after SIGKILL, and after the budget was raised (3 minutes)
     outage     real nodes, while the server fails a third of all requests and is down for two minutes (5 minutes)
-    waiting    how long a worker waits for data, at the speed of `1b` on a T4 (12 minutes)
+    waiting    how long a worker waits for data, at about 19,000 tokens/s (12 minutes)
     sharing    how a worker that is three times as fast shares the budget (2 minutes)
     extension  the loss of a finished run whose budget is doubled (12 minutes)
 

@@ -9,7 +9,7 @@ The parts are:
     flood        established guests and honest newcomers, while 1,000 fresh keys flood their sealer (simulated)
     processes    six real guest processes and two sealers, one of which is killed
     traffic      a guest's traffic per day with `10b`, from the sizes of encoded updates and pools
-    sealer       the share of a T4 sealer's time in that swarm, and its main memory
+    sealer       the share of a sealer's time in that swarm, and its main memory
     relaying     the lag and the traffic of that swarm, and how long a newcomer takes (simulated)
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers

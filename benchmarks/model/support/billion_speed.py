@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -10,15 +9,16 @@ from functools import partial
 
 import numpy as np
 import torch
-from spikemesh.lm.train.accumulation import GradientAccumulator
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report, Spread
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import DevicePlan, TBPTTRunner, TrainConfig, make_optimizer, stream_batches
+from spikemesh.lm.train import DevicePlan, TrainConfig, stream_batches
 from spikemesh.lm.train.device import select_precision
+from spikemesh.lm.train.step import DTYPES, DeviceModel, TrainingStep
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.models.spiking.layers.memory_format import to_feature_major
@@ -56,7 +56,7 @@ def measure_matrix(report: Report, config: ModelConfig, precisions: list[str]) -
     grad = to_feature_major(torch.randn(SEQ_LEN, BATCH_SIZE, outputs))
 
     def forward_and_backward(precision: str) -> None:
-        with DevicePlan(precision=precision, micro_batch=BATCH_SIZE).autocast():
+        with torch.autocast("cpu", DTYPES[precision], enabled=precision != "fp32"):
             y = layer(spikes).float()
         torch.autograd.grad(y, (spikes, layer.weight), grad)
 
@@ -68,13 +68,10 @@ def measure_matrix(report: Report, config: ModelConfig, precisions: list[str]) -
 def make_step(
     weights: ModelWeights, text: TokenizedText, train_config: TrainConfig, precision: str
 ) -> Callable[[], object]:
-    model = SpikingLM.from_weights(weights)
-    accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=BATCH_SIZE))
+    plan = DevicePlan(precision=precision, micro_batch=BATCH_SIZE)
+    model = DeviceModel(SpikingFamily(weights.config), SpikingLM.from_weights(weights), plan)
     batches = stream_batches(text.text, text.tokenizer, train_config, seed=0)
-    runner = TBPTTRunner(batches, train_config, accumulator=accumulator)
-    optimizer = make_optimizer(model, train_config)
-    steps = itertools.count()
-    return lambda: runner.train_step(model, optimizer, next(steps), 1e-4)
+    return partial(TrainingStep(model, train_config).run_next, batches, 1e-4)
 
 
 def report_profile(report: Report, step: Callable[[], object], precision: str) -> None:
@@ -108,12 +105,12 @@ def measure_speed(report: Report, preset: str) -> None:
     torch.set_num_threads(1)
     # Muon's time does not shrink with the batch, so it would be far more of this small step than of a real one.
     overrides = {"train.batch_size": BATCH_SIZE, "train.seq_len": SEQ_LEN, "train.optimizer": "adamw"}
-    config, train_config, _ = load_preset(preset, overrides)
-    precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", config.layout)))]
-    measure_matrix(report, config, precisions)
+    family, train_config, _ = load_preset(preset, overrides)
+    precisions = [*dict.fromkeys(("fp32", select_precision("auto", "cpu", family)))]
+    measure_matrix(report, family.config, precisions)
 
     source = InMemoryDataset.standard_library().train_text
-    config = add_tokenizer(config, source)
+    config = add_tokenizer(family, source).config
     text = TokenizedText(source, config.tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=4, seq_len=128)[:, :-1]
     weights = initialize(config, sample, seed=0).to_weights()

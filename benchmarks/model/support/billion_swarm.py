@@ -96,6 +96,6 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
 
 def count_nano_tokens(corpus: Corpus, num_bytes: int) -> int:
     """Return the tokens in which `nano` reads `num_bytes`. Its tokens are shorter than those of a large preset."""
-    config = load_preset("nano").model
-    text = TokenizedText(corpus.train_text, add_tokenizer(config, corpus.train_text).tokenizer)
+    family = load_preset("nano").family
+    text = TokenizedText(corpus.train_text, add_tokenizer(family, corpus.train_text).tokenizer)
     return round(num_bytes / text.bytes_per_token)

@@ -1,4 +1,4 @@
-"""Measure how long a worker waits for data at the speed of `1b` on a T4.
+"""Measure how long a worker waits for data at the speed that `spikemesh plan` assumes for `1b`.
 
 A process reads real batches from the stand-in for the Hub, and sleeps in place of each step. All of the time between
 two steps counts as waiting, whether it is spent on a download or on encoding the batch.
@@ -6,13 +6,11 @@ two steps counts as waiting, whether it is spent on a download or on encoding th
 
 from __future__ import annotations
 
-import json
 import multiprocessing
 import os
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
-from importlib.resources import files
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,7 +25,7 @@ from spikemesh.lm.presets import Preset
 from spikemesh.lm.train import stream_batches
 from tests.support.dataset_server import serve_dataset
 
-TOKENS_PER_S = json.loads((files("spikemesh.lm.presets") / "t4_speeds.json").read_text())["1b"]
+TOKENS_PER_S = 19_000
 DURATION_S = 660.0
 """A piece lasts almost three minutes at that speed."""
 OUTAGE_AFTER_S = 200.0

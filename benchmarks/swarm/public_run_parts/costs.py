@@ -3,7 +3,7 @@
 Both parts run the real codec, aggregator and ledger on some of the tensors of `10b`, and scale the results to all of
 them. That is sound because this code works on one tile or one matrix at a time. The tensors keep their shapes, on which
 the cost of orthogonalizing depends. The pools change random parameters, which is the worst case for their size. No GPU
-is used, so its time comes from the estimated speed of a T4. The part `relaying` simulates the network.
+is used, so its time comes from the planner's rule of thumb. The part `relaying` simulates the network.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ NUM_SEALERS = 3
 SEALER_MBIT = 100
 BATCH_UPDATES = math.ceil(NUM_GUESTS / NUM_SEALERS)
 ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
-SWARM = f"10b, {NUM_GUESTS} guests on T4s, {NUM_SEALERS} sealers"
+SWARM = f"10b, {NUM_GUESTS} guests, {NUM_SEALERS} sealers"
 
 TENSORS = PRESET.model.layout.tensor_specs()
 BLOCK = tuple(spec for spec in TENSORS if spec.name.startswith("blocks.0."))
@@ -347,7 +347,7 @@ def _measure_embedding() -> float:
 
 
 def measure_sealer(report: Report) -> None:
-    """Report the share of a T4 sealer's time that pooling takes, and its main memory."""
+    """Report the share of a sealer's time that pooling takes, and its main memory."""
     plan = _plan()
     assert plan.sealers is not None
     report.record("sealer.batch", BATCH_UPDATES, "updates", note=SWARM)
@@ -368,7 +368,7 @@ def measure_sealer(report: Report) -> None:
     host_s = (sum(costs_ns.values()) - costs_ns["closing_one"]) * 1e-9 * NUM_PARAMETERS
     device_s = estimate_device_s(PRESET, plan.inputs[0].value)
     report.record("sealer.host_time", host_s, "s", note=f"per round of {ROUND_S:.0f} s; scaled from the above")
-    note = f"estimated: a gradient and two losses on a T4, and copies at an assumed {COPY_BYTES_PER_S / 1e9:g} GB/s"
+    note = f"a rule of thumb for the gradient and the losses, and copies at an assumed {COPY_BYTES_PER_S / 1e9:g} GB/s"
     report.record("sealer.device_time", device_s, "s", note=note)
     share = (host_s + device_s) / ROUND_S
     note = f"{SWARM}; one core and the GPU in turn; without the network's encryption and waits for the disk"

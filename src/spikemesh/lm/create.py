@@ -31,7 +31,7 @@ from spikemesh.lm.reference import compute_reference_losses
 from spikemesh.lm.registry import explain_errors, pack_files
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
-from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes
+from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes, estimate_scoring_bytes
 from spikemesh.run.capacity import check_initial_weights_fit, check_new_run
 from spikemesh.run.create import (
     ADMIN_KEEP_GB,
@@ -39,6 +39,7 @@ from spikemesh.run.create import (
 )
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
+from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
 from spikemesh.utils.files.capacity import require_memory
@@ -112,7 +113,10 @@ def create_run(
     train = configs.train
     check_new_model(folder, configs, public=public)
     _check_capacity(folder, configs, node_options)
-    corpus = data if isinstance(data, Corpus) else Corpus.load(data, min_bytes=count_sample_bytes(family))
+    if isinstance(data, Corpus):
+        corpus = data
+    else:
+        corpus = Corpus.load(data, min_bytes=count_sample_bytes(family), chat_template=family.chat_template)
     dataset = make_run_dataset(corpus, num_parameters=family.num_parameters, is_standard_library=data is None)
     family = add_tokenizer(family, corpus.train_text, progress)
     text = TokenizedText(corpus.train_text, family.tokenizer)
@@ -124,8 +128,9 @@ def create_run(
 
     def store_weights(store: Store) -> bytes:
         progress.begin("initializing weights", family.num_parameters, "weights")
-        tensors = family.iter_initial_tensors(text, seq_len=train.seq_len, seed=seed)
-        return write_weights_blob(store, family, tensors, progress)
+        with explain_errors(family.name):
+            tensors = family.iter_initial_tensors(text, seq_len=train.seq_len, seed=seed)
+            return write_weights_blob(store, family, tensors, progress)
 
     description = _describe_run(Preset(family, train, configs.outer), dataset)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
@@ -137,6 +142,7 @@ def check_new_model(folder: RunFolder, preset: Preset, *, public: bool) -> None:
     family = preset.family
     _check_round_length(preset, public=public)
     _check_tokenizer_library(family)
+    _check_files_fit(family)
     with explain_errors(family.name):
         num_parameters = family.num_parameters
     check_initial_weights_fit(folder.path, num_parameters)
@@ -144,6 +150,15 @@ def check_new_model(folder: RunFolder, preset: Preset, *, public: bool) -> None:
     from spikemesh.lm.checks import check_family  # This imports torch.
 
     check_family(family, preset.train)
+
+
+def _check_files_fit(family: Family) -> None:
+    may_exceed = sum(map(len, family.files.values())) > MAX_PACKED_FILES_BYTES  # Compressing takes seconds.
+    if may_exceed and (size := len(pack_files(family.files))) > MAX_PACKED_FILES_BYTES:
+        raise ModelMismatch(
+            f"the model's tokenizer and config compress to {size:,} bytes, but a run holds {MAX_PACKED_FILES_BYTES:,}.",
+            hint="Choose a model with a smaller vocabulary, or train this one with `spikemesh.attach`.",
+        )
 
 
 def _lacks_tokenizer(family: Family) -> bool:
@@ -215,6 +230,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     config = folder.read_config().with_options({"keep-gb": ADMIN_KEEP_GB, **node_options})
     with explain_errors(preset.family.name):
         training_bytes = estimate_cpu_worker_bytes(preset.family, preset.train)
+        training_bytes += estimate_scoring_bytes(preset.family, preset.train)  # The founder's node is a sealer.
     check_new_run(
         folder.path,
         estimate_footprint(preset),

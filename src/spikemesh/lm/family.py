@@ -18,9 +18,11 @@ from msgspec import Meta, json
 
 from spikemesh.errors import InvalidData
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, MAX_VOCAB_SIZE, TextTokenizer, Tokenizer, parse_tokenizer
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, is_finite
+from spikemesh.utils.files.capacity import require_memory
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -121,6 +123,11 @@ class Family(ABC):
         """Converts between text and the model's tokens."""
         tokenizer: Tokenizer = self.config.tokenizer
         return tokenizer
+
+    @property
+    def chat_template(self) -> ChatTemplate | None:
+        """Renders the conversations in a dataset. Without one, each turn becomes `ROLE: TEXT`."""
+        return None
 
     @property
     def vocab_size(self) -> int:
@@ -229,6 +236,7 @@ class Family(ABC):
         from spikemesh.lm.train.modules import count_saved_bytes
 
         if train.seq_len not in self._saved_bytes:
+            require_memory(4 * self.num_parameters, "trying this model")
             module = self.build()
             forward = self.prepare(module, DevicePlan(micro_batch=1))
             self._saved_bytes[train.seq_len] = count_saved_bytes(module, forward, train.seq_len)

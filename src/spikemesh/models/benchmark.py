@@ -105,7 +105,7 @@ def measure_steps(folder: RunFolder, plan: DevicePlan, *, num_steps: int, progre
     times_s = []
     for _ in range(1 + num_steps):
         start_s = time.perf_counter()
-        reports += trainer.train(1, progress=0.0)  # Its report has the spike rate, for which it waits for the device.
+        reports += trainer.train(1, progress=0.0)  # Each step waits for the device, to read the gradient's norm.
         times_s.append(time.perf_counter() - start_s)
         progress.advance(1)
     tokens_per_s = reports[0].num_tokens / median(times_s[1:])

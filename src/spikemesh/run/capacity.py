@@ -176,7 +176,7 @@ def check_new_run(
 
     Args:
         num_updates: The number of updates that spend the run's budget.
-        training_bytes: All the memory of a worker that trains on a CPU.
+        training_bytes: All the memory of a sealer that trains on a CPU.
         config: The node's options, which include its disk budgets.
 
     Raises:
@@ -226,7 +226,7 @@ def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprin
 
 
 def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:
-    """Check that this machine can hold a node of a run. A worker checks the memory for training by itself.
+    """Check that this machine can hold a node of a run. Training and scoring check their own memory.
 
     Args:
         state_bytes: The size of one saved training state, or None if the node does not train.

@@ -14,15 +14,14 @@ import numpy as np
 import pytest
 
 from benchmarks.common.report import RESULTS
-from benchmarks.model.support.gpu_counter import extrapolate_costs
-from benchmarks.model.support.gpu_speed import plan_for_t4
-from benchmarks.model.support.kernel_counts import estimate_step
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.plan.sealer import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
+from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train.config import DevicePlan
 from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.swarm.codec import max_delta_bytes
@@ -30,6 +29,14 @@ from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+BIGRAMS = """
+import spikemesh, torch
+
+class Bigrams(spikemesh.Family):
+    def build(self):
+        return torch.nn.Embedding(self.vocab_size, self.vocab_size)
+"""
 
 
 def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
@@ -127,36 +134,28 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     )
 
 
-def estimate_t4_speed(preset: str) -> float:
-    config, train_config, _ = load_preset(preset)
-    estimates = estimate_step(extrapolate_costs(config, train_config, plan_for_t4(config, train_config)))
-    return train_config.batch_size * train_config.seq_len / sum(estimate.time_s for estimate in estimates.values())
-
-
-@pytest.mark.parametrize("preset", ["1b", pytest.param("1b-deep", marks=pytest.mark.long), "10b"])
+@pytest.mark.parametrize("preset", ["1b", "1b-deep", "10b"])
 def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     """On a slow connection, they still suit 100."""
-    speed = estimate_t4_speed(preset) if preset == "1b-deep" else None  # The planner has the speeds of the others.
-    assert plan(preset, mbit=20, tokens_per_s=speed).timing.max_workers["network"] > 100
-    assert plan(preset, mbit=40, tokens_per_s=speed).timing.bottleneck == "training"
-    assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20, tokens_per_s=speed).timing.bottleneck == "network"
+    assert plan(preset, mbit=20).timing.max_workers["network"] > 100
+    assert plan(preset, mbit=40).timing.bottleneck == "training"
+    assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20).timing.bottleneck == "network"
 
 
-@pytest.mark.parametrize(
-    "overrides", [{"train.inner_steps": 7}, {"train.learning_rate": 1}, {"outer.topk_fraction": 1}]
-)
-def test_the_estimated_speed_survives_options_that_do_not_change_a_step(overrides: Mapping[str, object]) -> None:
-    assert plan("1b", overrides).inputs[0] == plan("1b").inputs[0] != plan("10b").inputs[0]
+@pytest.mark.parametrize(("name", "device", "tokens_per_s"), [("nano", "cpu", 13_000), ("10b", "cuda", 2400)])
+def test_the_plan_and_a_new_node_share_one_rule_of_thumb(name: str, device: str, tokens_per_s: int) -> None:
+    family, train, _ = load_preset(name)
+    listing = Listing(origin=Web(), column="", train=(DataFile("a.txt", 10**9),))
+    usage = estimate_usage(family, train, DevicePlan(device=device, micro_batch=1), listing, num_threads=4)
+    speed = plan(name).inputs[0]
+    assert speed.value == usage.tokens_per_s == tokens_per_s
+    assert "rule of thumb" in speed.note
 
 
-@pytest.mark.parametrize(
-    ("preset", "overrides"), [("nano", {}), ("1b", {"model.num_layers": 9}), ("1b", {"train.batch_size": 4})]
-)
-def test_an_unknown_speed_is_not_guessed(preset: str, overrides: Mapping[str, object]) -> None:
-    unknown = plan(preset, overrides)
-    measured = plan(preset, overrides, tokens_per_s=1000)
-    assert unknown.timing is None and measured.timing is not None
-    assert (unknown.disk_bytes, unknown.join_bytes) == (measured.disk_bytes, measured.join_bytes)
+def test_a_sealer_needs_main_memory_for_a_copy_of_the_model() -> None:
+    result = plan(is_public=True)
+    assert result.size.scoring_bytes == pytest.approx(4 * result.size.num_parameters, rel=0.05)
+    assert result.sealers.host_bytes > result.size.follower_bytes + result.size.scoring_bytes
 
 
 def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
@@ -164,7 +163,7 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     code, out, _ = run(*command)
     words = " ".join(out.split())
     assert code == 0 and "bottleneck network" in words and "never catches up" in words
-    assert "training speed estimated" in words
+    assert "training speed assumed" in words
     assert "raise train.inner_steps" in words
 
     result = json.loads(run(*command, "--set", "train.inner_steps=4096", "--tokens-per-s", "900", "--json")[1])
@@ -268,7 +267,7 @@ def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     assert "inner_steps" not in out
     result = json.loads(run(*command, "--public", "--json")[1])
     assert result["sealers"]["num_sealers"] == result["num_needed_sealers"]
-    assert run(*command, "--sealers", "3")[0] == run("plan", "--public")[0] == 2
+    assert run(*command, "--sealers", "3")[0] == 2
 
 
 def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
@@ -280,9 +279,23 @@ def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noq
 
 
 def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:  # noqa: F811
-    code, out, _ = run("plan", "--preset", "nano")
-    assert code == 0 and "doctor --bench" in out and "--tokens-per-s" in out
-    assert json.loads(run("plan", "--preset", "nano", "--json")[1])["timing"] is None
+    code, out, _ = run("plan", "--set", "train.batch_size=2")
+    assert code == 0 and "doctor --bench --preset nano --set train.batch_size=2`" in out
+    assert "doctor --bench" not in run("plan", "--tokens-per-s", "100")[1]
+
+
+def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> None:  # noqa: F811
+    path = tmp_path / "bigrams.py"
+    path.write_text(BIGRAMS)
+    code, out, _ = run("plan", "--model", path, "--set", "model.vocab_size=300", "--public")
+    assert code == 0 and "90,000 parameters" in out and "far more than for a sparse model" in out
+    assert "doctor --bench --model" in out and "trainable" not in out and "neurons" not in out
+    assert "would send 12.4 times as much" in run("plan", "--preset", "1b")[1]
+
+    broken = tmp_path / "broken.py"
+    broken.write_text(BIGRAMS.replace("Embedding", "Linear"))
+    code, _, err = run("plan", "--model", broken)
+    assert code != 0 and "family 'broken' has failed" in err
 
 
 @pytest.mark.long
@@ -290,4 +303,4 @@ def test_command_needs_no_optional_package() -> None:
     block = "import sys; sys.modules.update(torch=None, iroh=None, cryptography=None)"
     script = f"{block}; from spikemesh.ui.cli import main; main()"
     out = subprocess.check_output([sys.executable, "-c", script, "plan", "--preset", "10b"], text=True)
-    assert re.search(r"training speed +estimated", out)
+    assert re.search(r"training speed +assumed", out)

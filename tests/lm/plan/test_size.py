@@ -8,15 +8,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from spikemesh.lm.plan.size import count_operations, estimate_size
+from spikemesh.lm.plan.size import estimate_size
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights
 from spikemesh.models.spiking.model.file_format import save_weights
+from spikemesh.models.spiking.size import count_operations, estimate_spiking_size
 from spikemesh.run.capacity import Footprint
 from spikemesh.utils.units import format_bytes
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
@@ -25,21 +26,22 @@ ROOT = Path(__file__).parents[2]
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)
     size = estimate_size(preset)
+    spiking = estimate_spiking_size(preset.model)
     layout = preset.model.layout
     weights = ModelWeights.from_flat(preset.model, np.ones(layout.num_parameters, np.float32))
     dense = weights.to_dense()
     assert size.num_weights == sum(tensor.size for tensor in dense.values())
     assert size.num_parameters == sum(np.count_nonzero(tensor) for tensor in dense.values())
     synapses = {name: np.count_nonzero(dense[name]) for name in layout.matrices}
-    assert size.num_synapses == sum(synapses.values())
-    assert size.num_layers == preset.model.to_dict()["num_layers"]
-    for kind, num_bytes in size.file_bytes.items():
+    assert spiking.num_synapses == sum(synapses.values())
+    assert spiking.num_layers == preset.model.to_dict()["num_layers"]
+    for kind, num_bytes in spiking.file_bytes.items():
         header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
-        assert 0 < header_bytes < 4096 * size.num_layers
+        assert 0 < header_bytes < 4096 * spiking.num_layers
 
     head_synapses = synapses.pop("head.w_out.weight")
     events = preset.model.block_rate * sum(synapses.values()) + preset.model.head_rate * head_synapses
-    assert size.synaptic_events == pytest.approx(events, abs=1)
+    assert spiking.synaptic_events == pytest.approx(events, abs=1)
 
 
 def test_operations_match_a_count_by_hand() -> None:
@@ -74,13 +76,14 @@ def test_documented_table_matches_the_estimates() -> None:
     text = (ROOT / "docs" / "concepts" / "models.md").read_text()
     for name in PRESET_NAMES:
         size = estimate_size(load_preset(name))
+        spiking = estimate_spiking_size(load_preset(name).model)
         cells = [
             f"`{name}`",
             f"{size.num_parameters:,}",
             f"{size.num_weights:,}",
             format_bytes(size.train_bytes),
-            format_bytes(size.inference_bytes["int8"]),
-            f"{size.operations:,}",
+            format_bytes(spiking.inference_bytes["int8"]),
+            f"{spiking.operations:,}",
             format_bytes(size.update_bytes),
         ]
         row = " | ".join(cells)

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from benchmarks.model.support.gpu_speed import T4, plan_for_t4
 
 import spikemesh
 from spikemesh.errors import InsufficientMemory, SpikemeshError
@@ -232,11 +231,19 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
         machine.plan(**options)
 
 
+def test_training_sealer_leaves_main_memory_for_scoring() -> None:
+    assert Machine(gpu="cuda", host_gb=11).plan("10b", scores_model=True) == Machine(gpu="cuda", host_gb=9).plan("10b")
+    with pytest.raises(InsufficientMemory, match="is a sealer"):
+        Machine(gpu="cuda", host_gb=9).plan("10b", scores_model=True)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("allow_fused", [False, True])
-@pytest.mark.parametrize("preset", ["25m", "1b", "10b"])
-def test_the_benchmark_assumes_the_plan_of_a_t4(preset: str, allow_fused: bool) -> None:
-    family, train_config, _ = load_preset(preset, {"train.batch_size": 64, "train.seq_len": 512})
-    t4 = Machine(gpu="cuda", gpu_gb=T4.free_bytes / 1e9, has_triton=True)
-    plan = plan_for_t4(family, train_config, allow_fused=allow_fused)
-    assert plan == t4.plan(preset, 64, allow_fused=allow_fused) and plan.fused == allow_fused
+def test_founder_of_a_private_run_needs_that_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(device, "estimate_scoring_bytes", lambda *_: 10**15)
+    (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
+    spikemesh.create(tmp_path / "run", data=text, preset="tiny", tokens=1)
+    with (
+        pytest.raises(InsufficientMemory, match="is a sealer"),
+        spikemesh.join(tmp_path / "run", bind="127.0.0.1:0") as run,
+    ):
+        run.wait()

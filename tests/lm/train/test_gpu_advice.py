@@ -1,8 +1,7 @@
-"""A machine whose NVIDIA card is unused or slow is told the cost, and the command that fixes it."""
+"""A machine whose NVIDIA card is unused or slow is told why, and the command that fixes it."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import torch
 import spikemesh
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.train import device, gpu_advice
+from spikemesh.models.spiking import fused_advice
 from spikemesh.notices import Code, Notice
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.utils.system.install import Card
@@ -41,7 +41,7 @@ def test_unused_card(card: Card, torch_version: str, cause: str, fix: str, monke
     pretend(monkeypatch, card)
     monkeypatch.setattr(torch, "__version__", torch_version)
     (finding,) = machine.check_gpu()
-    assert cause in finding.message and "estimated 180 times slower" in finding.message
+    assert cause in finding.message and "slower" in finding.message
     assert fix in finding.hint and bool(fix) == bool(finding.hint)
     with pytest.raises(SpikemeshError, match=card.name):
         device.require_device("cuda")
@@ -50,7 +50,7 @@ def test_unused_card(card: Card, torch_version: str, cause: str, fix: str, monke
 @pytest.mark.long
 def test_node_warns_if_its_model_would_train_on_the_card(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, RTX_3060)
-    monkeypatch.setattr(device, "SMALL_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr("spikemesh.lm.train.config.SMALL_MODEL_PARAMETERS", 0)
     notices: list[Notice] = []
     spikemesh.create(tmp_path / "run", preset="tiny", tokens=512)
     with spikemesh.join(tmp_path / "run", bind="127.0.0.1:0", precision="fp32", on_event=notices.append) as run:
@@ -67,23 +67,23 @@ def test_volunteer_is_told_to_run_the_installer_again(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("capability", "has_triton", "programs", "slowdown", "fix"),
+    ("capability", "has_triton", "programs", "fix"),
     [
-        (8.6, False, {"gcc"}, 8, 'pip install ".[triton]"'),
-        (8.6, True, {"dnf"}, 8, "sudo dnf install gcc"),
-        (8.6, True, set(), 5, "doctor --bench"),
-        (6.1, True, {"apt"}, 8, ""),
+        (8.6, False, {"gcc"}, 'pip install ".[triton]"'),
+        (8.6, True, {"dnf"}, "sudo dnf install gcc"),
+        (8.6, True, set(), "doctor --bench"),
+        (6.1, True, {"apt"}, ""),
     ],
 )
 def test_plain_step(
-    capability: float, has_triton: bool, programs: set[str], slowdown: int, fix: str, monkeypatch: pytest.MonkeyPatch
+    capability: float, has_triton: bool, programs: set[str], fix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, RTX_3060._replace(capability=capability), is_usable=True)
     monkeypatch.setattr("spikemesh.models.spiking.model.fused_check.find_fused_problem", lambda *_: "some problem")
-    monkeypatch.setattr(gpu_advice, "find_spec", lambda _: has_triton or None)
-    monkeypatch.setattr(gpu_advice.shutil, "which", lambda name: name in programs)
+    monkeypatch.setattr(fused_advice, "find_spec", lambda _: has_triton or None)
+    monkeypatch.setattr(fused_advice.shutil, "which", lambda name: name in programs)
     (finding,) = machine.check_gpu()
-    assert f"estimated {slowdown} times slower" in finding.message
+    assert "without the fused kernels" in finding.message
     assert fix in finding.hint and bool(fix) == bool(finding.hint)
 
 
@@ -91,15 +91,3 @@ def test_working_card_needs_no_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, RTX_3060, is_usable=True)
     monkeypatch.setattr("spikemesh.models.spiking.model.fused_check.find_fused_problem", lambda *_: None)
     assert [finding.state for finding in machine.check_gpu()] == ["ok"]
-
-
-def test_slowdowns_match_the_committed_results() -> None:
-    values = {}
-    for name in ("gpu_step.step", "billion.speed"):
-        path = Path(__file__).parents[3] / f"benchmarks/results/{name}.json"
-        values |= {result["name"]: result["value"] for result in json.loads(path.read_bytes())["results"]}
-    fused_speed = values["1b.fused.speed"]
-    cpu_speed = 4 * 256 / (values["step.fp32"] / 1000)
-    assert round(fused_speed / cpu_speed, -1) == gpu_advice.CPU_SLOWDOWN
-    assert round(fused_speed / values["1b.plain.speed"]) == gpu_advice.PLAIN_SLOWDOWN
-    assert round(fused_speed / values["1b.without_triton.speed"]) == gpu_advice.NO_TRITON_SLOWDOWN

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import pytest
 import torch
-from spikemesh.lm.train.accumulation import Batch, GradientAccumulator, accumulate_gradients
 from torch import Tensor
 
-from benchmarks.model.support.gpu_counter import OperationCounter, count_peak_bytes, count_step
-from benchmarks.model.support.gpu_speed import plan_for_t4
+from benchmarks.model.support.memory_counter import MemoryCounter, count_peak_bytes
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.train import (
-    DevicePlan,
-    TBPTTRunner,
-    TrainConfig,
-    make_optimizer,
-    memory,
-    stream_batches,
-)
-from spikemesh.lm.train.memory import count_carried_state_bytes, estimate_moment_bytes
+from spikemesh.lm.train import DevicePlan, TrainConfig, stream_batches
+from spikemesh.lm.train.memory import estimate_device_bytes, estimate_moment_bytes
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
+from spikemesh.models.spiking import memory
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers import compiled, copy_head
 from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
@@ -40,9 +34,13 @@ def make_model(config: ModelConfig, tokenized: TokenizedText) -> SpikingLM:
     return initialize(config, sample_batch(tokenized, seed=1, step=0, batch_size=8, seq_len=64)[:, :-1], seed=2)
 
 
+def on_device(model: SpikingLM, precision: str) -> DeviceModel:
+    return DeviceModel(SpikingFamily(model.config), model, DevicePlan(precision=precision, micro_batch=4))
+
+
 def compute_gradient(model: SpikingLM, tokenized: TokenizedText, precision: str) -> tuple[float, dict[str, Tensor]]:
     batch = Batch(torch.from_numpy(sample_batch(tokenized, seed=2, step=0, batch_size=4, seq_len=48)))
-    loss, _, _ = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4)).backward(model, batch)
+    loss, _, _ = on_device(model, precision).backward(batch)
     return float(loss), {name: values.grad.flatten().clone() for name, values in model.named_parameters()}
 
 
@@ -84,11 +82,9 @@ def test_fp16_training_follows_fp32(tokenized: TokenizedText) -> None:
     losses = {}
     for precision in ("fp32", "fp16"):
         model.load_state_dict(initial)
-        accumulator = GradientAccumulator(DevicePlan(precision=precision, micro_batch=4))
         batches = stream_batches(tokenized.text, tokenized.tokenizer, TRAIN_CONFIG, seed=0)
-        runner = TBPTTRunner(batches, TRAIN_CONFIG, accumulator=accumulator)
-        optimizer = make_optimizer(model, TRAIN_CONFIG)
-        losses[precision] = [runner.train_step(model, optimizer, step, 0.01).loss for step in range(12)]
+        step = TrainingStep(on_device(model, precision), TRAIN_CONFIG)
+        losses[precision] = [step.run_next(batches, 0.01).loss for _ in range(12)]
     assert losses["fp16"] == pytest.approx(losses["fp32"], abs=0.1) and losses["fp16"][-1] < losses["fp16"][0] - 1
 
 
@@ -97,7 +93,8 @@ def test_fp16_training_follows_fp32(tokenized: TokenizedText) -> None:
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_step_keeps_all_tensors_on_the_device(config: ModelConfig, checkpointing: bool) -> None:
     train_config = TrainConfig(batch_size=3, seq_len=4, tbptt_sequences=2 if checkpointing else 1)
-    count_peak_bytes(config, train_config, DevicePlan(precision="fp16", micro_batch=2, checkpointing=checkpointing))
+    plan = DevicePlan(precision="fp16", micro_batch=2, checkpointing=checkpointing)
+    count_peak_bytes(SpikingFamily(config), train_config, plan)
 
 
 def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,17 +102,17 @@ def test_a_tensor_left_on_the_cpu_is_detected(monkeypatch: pytest.MonkeyPatch) -
     embed = Embedding.forward
     monkeypatch.setattr(Embedding, "forward", lambda self, tokens: embed(self, torch.zeros_like(tokens, device="cpu")))
     with pytest.raises(RuntimeError, match="mixes the devices"):
-        count_peak_bytes(FULL_CONFIG, TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
+        count_peak_bytes(SpikingFamily(FULL_CONFIG), TrainConfig(batch_size=2, seq_len=4), DevicePlan(micro_batch=2))
 
 
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
 def test_estimate_covers_the_memory_of_muon(precision: str) -> None:
     """The batch is so small that the peak comes in the optimizer's step."""
-    config = FULL_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1)
+    family = SpikingFamily(FULL_CONFIG.replace(d_model=512, d_ff=1024, num_layers=1))
     train_config = TrainConfig(batch_size=1, seq_len=2, optimizer="muon")
     plan = DevicePlan(device="meta", precision=precision, micro_batch=1)
-    peak_bytes = count_step(config, train_config, plan, has_triton=False).peak_bytes
-    assert peak_bytes <= plan.estimate_bytes(config, train_config) < 1.35 * peak_bytes
+    peak_bytes = count_peak_bytes(family, train_config, plan)
+    assert peak_bytes <= estimate_device_bytes(family, train_config, plan) < 1.35 * peak_bytes
 
 
 @pytest.mark.long
@@ -126,11 +123,11 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
     """The batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
     for module in (copy_head, memory):  # The chunks shrink with the sequences, so that they hold as many logits.
         monkeypatch.setattr(module, "COPY_CHUNK_TOKENS", COPY_CHUNK_TOKENS * 32 // 512)
-    config, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
+    family, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
-    peak_bytes = count_peak_bytes(config, train_config, plan)
+    peak_bytes = count_peak_bytes(family, train_config, plan)
     assert peak_bytes < (6.5e9 if checkpointing else 8e9)
-    assert plan.estimate_bytes(config, train_config) == pytest.approx(peak_bytes, rel=0.1)
+    assert estimate_device_bytes(family, train_config, plan) == pytest.approx(peak_bytes, rel=0.1)
 
 
 @pytest.mark.long
@@ -139,11 +136,11 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
 )
 def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: dict[str, int]) -> None:
     """`25m` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
-    config, train_config, _ = load_preset(preset, {"train.batch_size": 256, "train.seq_len": 16, **overrides})
+    family, train_config, _ = load_preset(preset, {"train.batch_size": 256, "train.seq_len": 16, **overrides})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=256)
     # A single step does not carry states.
-    estimate = plan.estimate_bytes(config, train_config) - count_carried_state_bytes(config, train_config)
-    assert estimate == pytest.approx(count_peak_bytes(config, train_config, plan), rel=0.1)
+    estimate = estimate_device_bytes(family, train_config, plan) - family.estimate_carried_bytes(train_config)
+    assert estimate == pytest.approx(count_peak_bytes(family, train_config, plan), rel=0.1)
 
 
 @pytest.mark.long
@@ -151,18 +148,19 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
     ("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True), ("10b", True)]
 )
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
-    config, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
+    family, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=16, checkpointing=checkpointing, fused=True)
-    peak_bytes = count_peak_bytes(config, train_config, plan)
-    assert plan.estimate_bytes(config, train_config) == pytest.approx(peak_bytes, rel=0.06)
+    peak_bytes = count_peak_bytes(family, train_config, plan)
+    assert estimate_device_bytes(family, train_config, plan) == pytest.approx(peak_bytes, rel=0.06)
 
 
 def test_10b_is_estimated_to_fit_13_gb() -> None:
-    config, train_config, _ = load_preset("10b", {"train.seq_len": 512})
-    assert DevicePlan(device="cuda", precision="fp16", micro_batch=1).estimate_bytes(config, train_config) < 13e9
-    config, train_config, _ = load_preset("10b")
-    plan = plan_for_t4(config, train_config)
-    assert plan.micro_batch >= 8 and plan.estimate_bytes(config, train_config) < 13e9
+    family, train_config, _ = load_preset("10b", {"train.seq_len": 512})
+    plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)
+    assert estimate_device_bytes(family, train_config, plan) < 13e9
+    family, train_config, _ = load_preset("10b")
+    plan = DevicePlan(device="cuda", precision="fp16", micro_batch=8, checkpointing=True, fused=True)
+    assert estimate_device_bytes(family, train_config, plan) < 13e9
 
 
 @pytest.mark.parametrize("checkpointing", [False, True])
@@ -172,11 +170,11 @@ def test_10b_is_estimated_to_fit_13_gb() -> None:
     ids=["gated", "plain", "large vocabulary"],
 )
 def test_estimate_matches_the_activations_on_a_cpu(changes: dict[str, int], checkpointing: bool) -> None:
-    config = ModelConfig(d_model=256, d_ff=512, num_layers=3, density=1 / 16).replace(**changes)
+    family = SpikingFamily(ModelConfig(d_model=256, d_ff=512, num_layers=3, density=1 / 16).replace(**changes))
     train_config = TrainConfig(batch_size=2, seq_len=256)
     plan = DevicePlan(micro_batch=2, checkpointing=checkpointing)
-    model = SpikingLM(config)
-    with OperationCounter("cpu") as counter:
-        accumulate_gradients(model, Batch(torch.zeros(2, 257, dtype=torch.int64)), plan)
-    estimate = plan.estimate_bytes(config, train_config) - estimate_moment_bytes(config.layout, train_config)
+    model = DeviceModel(family, family.build(), plan)
+    with MemoryCounter("cpu") as counter:
+        model.accumulate_gradients(Batch(torch.zeros(2, 257, dtype=torch.int64)))
+    estimate = estimate_device_bytes(family, train_config, plan) - estimate_moment_bytes(family, train_config)
     assert estimate == pytest.approx(counter.peak_bytes, rel=0.1)

@@ -6,6 +6,7 @@ import getpass
 import io
 import json
 import math
+import re
 import signal
 import socket
 from collections.abc import Callable
@@ -18,8 +19,8 @@ import pytest
 import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
-from spikemesh.lm.plan.planner import find_t4_speed
-from spikemesh.lm.presets import load_preset
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.registry import FAMILIES_VARIABLE
 from spikemesh.models.benchmark import StepTimes, extrapolate_round
 from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.run.folder import RunFolder
@@ -28,6 +29,7 @@ from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Req
 from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.system.process import HANGUP_SIGNAL
+from tests.lm.plan.test_planner import BIGRAMS
 from tests.machine import IS_WINDOWS
 from tests.support.library import list_one_module
 from tests.ui.cli.conftest import Run
@@ -110,6 +112,27 @@ def test_bench_reports_speed_memory_agreement_and_a_round(
         assert whole["publishing_s"] <= whole["waiting_s"] + whole["evaluation_s"]
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("run_bench")
+def test_commands_that_init_suggests_work_for_a_model_file(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path / "organizer"))
+    Path("bigrams.py").write_text(BIGRAMS)
+    options = "--model", "bigrams.py", "--set", "model.vocab_size=300", "--set", "outer.round_s=60"
+    _, out, _ = run("init", "run", "--public", *options)
+    assert "the model has 90,000 parameters" in out
+    plan, doctor = re.findall(r"spikemesh ((?:plan|doctor) .*)", out)
+
+    monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path / "guest"))
+    report = json.loads(run(*doctor.split(), "--json")[1])
+    assert report["ok"] and "90,000 parameters" in report["preset"], report
+    assert not (tmp_path / "guest").exists()
+    plan = plan.replace("GUESTS", "3").replace("SPEED", str(report["round_speed"]["tokens_per_s"]))
+    assert "90,000 parameters, 3 guests" in run(*plan.split())[1]
+
+
 def test_round_is_extrapolated_from_the_ordinary_steps_and_those_during_publishing() -> None:
     first = StepTimes(waiting_s=50, evaluation_s=50, training_s=50)
     ordinary = StepTimes(waiting_s=0.25, evaluation_s=0, training_s=1)
@@ -163,11 +186,11 @@ def test_fused_part_is_compared_and_timed_or_says_why_not(
     assert "the copy head" in run_fused_part()["fused_failed"]
 
     monkeypatch.setattr("spikemesh.models.spiking.model.fused_check._compare_on_gpu", lambda *_: None)
-    monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", lambda model, _: model)
+    monkeypatch.setattr("spikemesh.models.spiking.model.FusedModel", lambda model, _: model)
     report = run_fused_part()
     assert report["ok"] and report["fused_speed"]["plan"]["fused"] and report["fused_fp16"]["error"] > 0
 
-    monkeypatch.setattr("spikemesh.lm.train.device.FusedModel", crash)
+    monkeypatch.setattr("spikemesh.models.spiking.model.FusedModel", crash)
     report = run_fused_part()
     for label in ("fused_fp16_failed", "fused_failed"):
         assert "an illegal memory access" in report[label] and "test_bench.py" in report[label]
@@ -185,8 +208,8 @@ def test_default_preset_suits_the_device(
         if not has_memory:
             raise InsufficientMemory
 
-    def create(*_: object, preset: str, **__: object) -> None:
-        presets.append(preset)
+    def create(*_: object, preset: Preset, **__: object) -> None:
+        presets.append(preset.model)
         raise SpikemeshError
 
     monkeypatch.setattr(bench_parts, "select_device", lambda *_: device)
@@ -197,8 +220,7 @@ def test_default_preset_suits_the_device(
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (7, 5))
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (15 * 10**9, 16 * 10**9))
     run_here(Request(part="setup", folder=str(tmp_path), options=DEFAULTS), lambda _: None)
-    assert presets == [expected]
-    assert find_t4_speed(load_preset(bench_parts.GPU_PRESET))
+    assert presets == [load_preset(expected).model]
 
 
 @pytest.mark.parametrize(

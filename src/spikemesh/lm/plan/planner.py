@@ -6,12 +6,11 @@ workers, while its training time hardly does. The three work in parallel, so the
 All workers are assumed to be alike and always online.
 
 In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
-merges one pool of each sealer, whatever the number of guests. `sealer_plan` estimates the sealers' side.
+merges one pool of each sealer, whatever the number of guests. `sealer.py` estimates the sealers' side.
 
-A plan counts tokens, which is not the same as progress. `presets.speedups` has what is known about that.
+A plan counts tokens, which is not the same as progress. `speedups.py` has what is known about that.
 
-All durations follow from a worker's training speed. The user can measure it, and the package has estimates for some
-presets on an NVIDIA T4. Without a speed, a plan has only sizes.
+All durations follow from a worker's training speed. The user measures it, or else `guess_tokens_per_s` applies.
 
 A step costs the same for any tokens, so speeds and rounds are counted in tokens. The bytes per token convert them to
 amounts of text.
@@ -19,10 +18,8 @@ amounts of text.
 
 from __future__ import annotations
 
-import json
 import math
 from dataclasses import replace
-from importlib.resources import files
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -33,8 +30,9 @@ from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.plan.sealer import SealerPlan, count_needed_sealers, plan_sealer
 from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
-from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
+from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
 from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
 from spikemesh.run.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
@@ -62,8 +60,10 @@ REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
 PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 16384: 4.2}
 """The mean size of a token in simple English prose, by the size of the vocabulary. A larger one gains little more."""
 
-STEP_SETTINGS = "batch_size", "seq_len", "tbptt_sequences", "optimizer"
-"""The training options that change the work of a step. Others, such as the learning rate, leave its speed alone."""
+GPU_FLOP_PER_S = 1e13
+CORE_FLOP_PER_S = 1e10
+TYPICAL_CORES = 4
+"""Round numbers for a volunteer's machine, which nobody has measured."""
 
 Resource = Literal["training", "network", "merging"]
 Origin = Literal["measured", "estimated", "assumed"]
@@ -76,7 +76,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         num_workers: The number of workers.
         mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
         dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
-        tokens_per_s: Each worker's measured training speed. None uses the estimate for a T4, if there is one.
+        tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
         bytes_per_token: The mean size of a token in the text. None assumes English prose.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
@@ -154,8 +154,6 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The updates or pools that a node downloads per round. It uploads about as much, including its own update."""
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
-    scoring_bytes: int
-    """The additional disk space that a sealer needs to score the validation set."""
     join_bytes: int
     """What a node downloads if it joins at the end: the initial weights, the sum of the history, and the tail."""
     budget_bytes: int
@@ -175,8 +173,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the text of those tokens."""
     repeated_fraction: float | None
     """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
-    timing: Timing | None
-    """None if the scenario gives no training speed, and the package has no estimate for this model."""
+    timing: Timing
     sealers: SealerPlan | None
     """The costs of each sealer of a public run."""
     num_needed_sealers: int | None
@@ -205,11 +202,8 @@ class _Round(NamedTuple):
 
 
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
-    """Estimate the costs of training `preset` with the workers of `scenario`.
-
-    Raises:
-        ValueError: If the run is public, and the training speed is unknown.
-    """
+    """Estimate the costs of training `preset` with the workers of `scenario`."""
+    size = estimate_size(preset)
     footprint = estimate_footprint(preset)
     config = preset.train
     num_workers = scenario.num_workers
@@ -223,11 +217,6 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     sealers = None
     num_needed_sealers = None
     if scenario.is_public:
-        if speed is None:
-            raise ValueError(
-                "the plan of a public run needs a worker's speed, and there is no estimate for this model. Measure it "
-                "with `spikemesh doctor --bench --preset PRESET`"
-            )
         mbit = scenario.sealer_mbit or scenario.mbit
         num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
         num_sealers = scenario.num_sealers or num_needed_sealers or 1
@@ -252,33 +241,28 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     unsealed_bytes = min(_estimate_unsealed_bytes(published), round(num_published * published.update_bytes))
     backlog_bytes = published.estimate_snapshot_bytes(num_published) + unsealed_bytes
 
-    inputs = (token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes))
-    timing = None
-    if speed is not None:
-        inputs = (speed, *inputs)
-        timing = _estimate_timing(
-            scenario,
-            each_round,
-            steps_s=round_tokens / speed.value,
-            bytes_per_token=token_size.value,
-            num_rounds=max(1, num_updates / num_workers),
-            data_traffic_bytes=data_traffic_bytes,
-            backlog_bytes=backlog_bytes,
-        )
+    timing = _estimate_timing(
+        scenario,
+        each_round,
+        steps_s=round_tokens / speed.value,
+        bytes_per_token=token_size.value,
+        num_rounds=max(1, num_updates / num_workers),
+        data_traffic_bytes=data_traffic_bytes,
+        backlog_bytes=backlog_bytes,
+    )
 
     restore_bytes = published.estimate_restore_bytes(num_published, scenario.restore_gb)
     cache_bytes = 0 if dataset is None else dataset.cache_bytes
     follower = replace(published, state_bytes=None)
     return RunPlan(
         scenario=scenario,
-        size=estimate_size(preset),
+        size=size,
         disk_bytes=published.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes + cache_bytes,
         follower_disk_bytes=follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + restore_bytes,
         restore_bytes=restore_bytes,
         update_bytes=update_bytes,
         traffic_bytes=traffic_bytes,
         data_traffic_bytes=data_traffic_bytes,
-        scoring_bytes=footprint.initial_bytes,
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
         round_tokens=round_tokens,
@@ -292,7 +276,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         timing=timing,
         sealers=sealers,
         num_needed_sealers=num_needed_sealers,
-        inputs=inputs,
+        inputs=(speed, token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes)),
     )
 
 
@@ -316,7 +300,7 @@ def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
     """Return the user's bytes per token, or else interpolate those of prose for the preset's vocabulary."""
     if scenario.bytes_per_token is not None:
         return Input("token size", scenario.bytes_per_token, "bytes", "measured", "as given")
-    vocab_size = preset.model.vocab_size
+    vocab_size = preset.family.vocab_size
     bytes_per_token = estimate_bytes_per_token(vocab_size)
     return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")
 
@@ -327,27 +311,25 @@ def estimate_bytes_per_token(vocab_size: int) -> float:
     return float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
 
 
-def _find_speed(preset: Preset, scenario: Scenario) -> Input | None:
-    """Return the user's measured speed, or else the estimate for a T4."""
+def _find_speed(preset: Preset, scenario: Scenario) -> Input:
+    """Return the user's measured speed, or else guess that of the device which a worker would choose."""
     if scenario.tokens_per_s is not None:
         return Input("training speed", scenario.tokens_per_s, "tokens/s", "measured", "as given")
-    tokens_per_s = find_t4_speed(preset)
-    if tokens_per_s is None:
-        return None
-    note = "for a T4, from counted operations at assumed rates; a real one may be slower"
-    return Input("training speed", tokens_per_s, "tokens/s", "estimated", note)
+    num_parameters = preset.family.num_parameters
+    if num_parameters >= SMALL_MODEL_PARAMETERS:
+        device = "GPU"
+        flop_per_s = GPU_FLOP_PER_S
+    else:
+        device = "CPU"
+        flop_per_s = TYPICAL_CORES * CORE_FLOP_PER_S
+    note = f"a rule of thumb: 6 FLOP per parameter and token, on a {device} with {flop_per_s / 1e12:g} TFLOP/s"
+    return Input("training speed", guess_tokens_per_s(num_parameters, flop_per_s), "tokens/s", "assumed", note)
 
 
-def find_t4_speed(preset: Preset) -> float | None:
-    """Return the estimated tokens per second on a T4, if a built-in preset that has one does the same work per step."""
-    # `python -m benchmarks gpu_step --commit` writes this file.
-    t4_speeds: dict[str, float] = json.loads(files("spikemesh.lm.presets").joinpath("t4_speeds.json").read_bytes())
-    for name, tokens_per_s in t4_speeds.items():
-        known = load_preset(name)
-        has_same_settings = all(getattr(known.train, key) == getattr(preset.train, key) for key in STEP_SETTINGS)
-        if known.model == preset.model.replace(merges="") and has_same_settings:
-            return tokens_per_s
-    return None
+def guess_tokens_per_s(num_parameters: int, flop_per_s: float) -> float:
+    """Apply the rule of thumb that training takes 6 FLOP per parameter and token (Kaplan et al. 2020)."""
+    tokens_per_s = flop_per_s / (6 * num_parameters)
+    return float(f"{tokens_per_s:.2g}")  # Two digits are plenty for a guess.
 
 
 def _estimate_timing(

@@ -13,7 +13,7 @@ import msgspec
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.config import DevicePlan
-from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_screening_bytes
+from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
 from spikemesh.run.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
@@ -52,7 +52,7 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
         upload_bytes_per_s: The least that it must upload.
         max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
-        host_bytes: Its main memory, without the GPU's libraries.
+        host_bytes: Its main memory while it also scores the validation set, without the GPU's libraries.
         scratch_bytes: The disk space that it needs besides that of any node which does not train.
     """
 
@@ -106,6 +106,7 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     link_bytes_per_s = mbit * 1e6 / 8
 
     smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
+    scoring_bytes = estimate_scoring_bytes(preset.family, preset.train)
     return SealerPlan(
         num_sealers=num_sealers,
         round_s=round_s,
@@ -122,13 +123,13 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
         upload_bytes_per_s=upload_bytes * per_s,
         max_upload_bytes_per_s=max(upload_bytes * per_s, min(link_bytes_per_s, num_receivers * pool_bytes * per_s)),
         device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
-        host_bytes=PROCESS_BYTES + estimate_pooling_memory_bytes(preset),
+        host_bytes=PROCESS_BYTES + estimate_pooling_memory_bytes(preset) + scoring_bytes,
         scratch_bytes=footprint.estimate_pooling_bytes(batch_updates, num_sealers),
     )
 
 
 def estimate_pooling_memory_bytes(preset: Preset) -> int:
-    """Estimate a sealer's main memory in addition to its process. Its batch and its outer state are on disk."""
+    """Estimate the main memory for pooling, in addition to the process. The batch and the outer state are on disk."""
     largest_matrix = max(math.prod(spec.shape[-2:]) for spec in preset.family.tensors)
     return estimate_host_bytes(preset.family.num_parameters) + MATRIX_COPIES * WEIGHT_BYTES * largest_matrix
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,9 +10,15 @@ from spikemesh.lm.data.listing import Listing
 from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.family import Family
-from spikemesh.lm.plan.planner import estimate_bytes_per_token
+from spikemesh.lm.plan.planner import (
+    CORE_FLOP_PER_S,
+    GPU_FLOP_PER_S,
+    TYPICAL_CORES,
+    estimate_bytes_per_token,
+    guess_tokens_per_s,
+)
 from spikemesh.lm.registry import read_family
-from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS, DevicePlan, TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_moment_bytes, estimate_state_bytes
 from spikemesh.lm.worker_data import START_BYTES
 from spikemesh.run.capacity import estimate_host_bytes
@@ -24,12 +29,6 @@ from spikemesh.utils.system.process import usable_cores
 if TYPE_CHECKING:
     from spikemesh.swarm.crdt import Genesis
 
-GPU_SPEED = 1.6e12
-CORE_SPEED = 1.5e9
-"""Tokens per second times parameters: as estimated for a T4 with `1b` and `10b`, and of one slow core with `nano`."""
-
-TYPICAL_CORES = 4
-
 
 def estimate_usage(
     family: Family, train_config: TrainConfig, plan: DevicePlan, listing: Listing, *, num_threads: int
@@ -39,12 +38,11 @@ def estimate_usage(
     if plan.device == "cuda":
         moment_bytes = estimate_moment_bytes(family, train_config)
         host_bytes = estimate_host_bytes(family.num_parameters, gpu_moment_bytes=moment_bytes)
-        speed = GPU_SPEED
+        flop_per_s = GPU_FLOP_PER_S
     else:
         host_bytes = estimate_host_bytes(family.num_parameters) + device_bytes
-        speed = CORE_SPEED * (num_threads or usable_cores())
-    tokens_per_s = speed / family.num_parameters
-    tokens_per_s = round(tokens_per_s, 1 - math.floor(math.log10(tokens_per_s)))  # Two digits are plenty for a guess.
+        flop_per_s = CORE_FLOP_PER_S * (num_threads or usable_cores())
+    tokens_per_s = guess_tokens_per_s(family.num_parameters, flop_per_s)
 
     dataset = estimate_dataset(listing)
     tokens_per_day = min(DAY_S * tokens_per_s, train_config.budget_tokens)
@@ -61,8 +59,6 @@ def estimate_usage(
 
 def estimate_guest_usage(genesis: Genesis) -> dict[str, int]:
     """Return the numbers that `describe_usage` gives a typical new worker, which has a GPU if the model is large."""
-    from spikemesh.lm.train.device import SMALL_MODEL_PARAMETERS
-
     plan = DevicePlan(micro_batch=1)
     if genesis.num_coordinates >= SMALL_MODEL_PARAMETERS:
         plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)

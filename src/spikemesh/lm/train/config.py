@@ -16,6 +16,8 @@ from msgspec import Meta
 
 from spikemesh.utils.config import BaseConfig
 
+SMALL_MODEL_PARAMETERS = 1 << 21
+"""Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 MAX_BATCH_TOKENS = 1 << 22
 
 MIN_SCREENING_TOKENS = 3072

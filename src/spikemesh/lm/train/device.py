@@ -18,12 +18,13 @@ import torch
 
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.family import Family, describe_size
-from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS, DevicePlan, TrainConfig
 from spikemesh.lm.train.gpu_advice import explain_unused_card
 from spikemesh.lm.train.memory import (
     USABLE_FRACTION,
     estimate_device_bytes,
     estimate_moment_bytes,
+    estimate_scoring_bytes,
     estimate_screening_bytes,
 )
 from spikemesh.lm.train.step import Batch, DeviceModel
@@ -32,8 +33,6 @@ from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
-SMALL_MODEL_PARAMETERS = 1 << 21
-"""Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 SHARED_SCREENING_FRACTION = 1 / 3
 """A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""
 CPU_SCREENING_PASS_TOKENS = 1024
@@ -52,6 +51,7 @@ def plan_training(
     precision: str = "auto",
     micro_batch: int = 0,
     is_worker: bool = True,
+    scores_model: bool = False,
     screens_guests: bool = False,
     allow_fused: bool = True,
 ) -> DevicePlan:
@@ -64,7 +64,8 @@ def plan_training(
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
-        screens_guests: Whether to leave room for a sealer's second copy of the model (see `plan_screening`).
+        scores_model: Whether to leave room for the copy of the model with which a sealer scores the validation set.
+        screens_guests: Whether to leave room for the copy with which it screens updates (see `plan_screening`).
         allow_fused: Whether to use the fused kernels where they work.
 
     Raises:
@@ -87,6 +88,8 @@ def plan_training(
     if is_worker:
         gpu_moment_bytes = estimate_moment_bytes(family, train_config) if device == "cuda" else None
         node_bytes += estimate_host_bytes(family.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
+    if scores_model:
+        node_bytes += estimate_scoring_bytes(family, train_config)
     gpu_screening_bytes = 0
     if screens_guests:
         screening = plan_screening(family, train_config, device=device, precision=precision, is_training=True)
@@ -120,6 +123,8 @@ def plan_training(
         hint = "Close other programs that use the GPU, or train on the CPU (--device cpu)."
     else:  # Training fits on the GPU, but the node does not fit in main memory.
         needs = f"{format_bytes(node_bytes)} of memory, but only {format_bytes(free_main_bytes)} is available"
+    if scores_model:
+        hint += " This node is a sealer, so it also scores a copy of the model in main memory."
     if is_worker:
         hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import math
 
-from spikemesh.lm.family import Family
+from spikemesh.lm.family import LOSS_BYTES_PER_LOGIT, Family
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system.memory import keep_freed_memory
 
 USABLE_FRACTION = 0.85
 """The part of the free memory that a plan may use. The rest is left for fragmentation and library workspaces."""
-PROCESS_BYTES = 330_000_000
-"""The memory of a worker's process with torch loaded and no model."""
+PROCESS_BYTES = 410_000_000
+"""The memory of a worker's process with no model. 80 MB of it is for `torch._dynamo`, which `torch.optim` imports."""
 DEVICE_BYTES_PER_PARAMETER = 8
 """The float32 weight and its gradient."""
 ADAMW_BYTES_PER_PARAMETER = 8
@@ -52,6 +52,11 @@ def estimate_device_bytes(family: Family, train_config: TrainConfig, plan: Devic
 def estimate_screening_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan) -> int:
     """Estimate the peak memory on the device for one gradient, without an optimizer."""
     return DEVICE_BYTES_PER_PARAMETER * family.num_parameters + family.estimate_pass_bytes(train_config, plan)
+
+
+def estimate_scoring_bytes(family: Family, train_config: TrainConfig) -> int:
+    """Estimate the main memory of the copy of the model with which a sealer scores the validation set."""
+    return WEIGHT_BYTES * family.num_parameters + LOSS_BYTES_PER_LOGIT * train_config.seq_len * family.vocab_size
 
 
 def estimate_state_bytes(family: Family, train_config: TrainConfig) -> int:

@@ -136,7 +136,7 @@ class SpikingFamily(Family):
         return self._find_fused_problem(device, precision) is None
 
     def find_gpu_problem(self, precision: str) -> Notice | None:
-        from spikemesh.lm.train.gpu_advice import explain_plain_step
+        from spikemesh.models.spiking.fused_advice import explain_plain_step
         from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS
 
         if self.config.conv_size > MAX_TAPS:  # No machine can fuse this model.

@@ -31,7 +31,7 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_name, format_model_size
+from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_tokens, quote_path
 
@@ -180,7 +180,7 @@ def init(
         )
     if inherited is not None:
         _print_inheritance(run, request, inherited)
-    _print_summary(run, request)
+    _print_summary(run, request, assignments or [])
 
 
 def _print_tokenizer(fit: TokenizerFit) -> None:
@@ -204,9 +204,9 @@ def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritan
         print(f"the training hyperparameters are those of the closest preset, {inherited.preset} (see --preset)")
 
 
-def _print_summary(run: RunFolder, request: RunRequest) -> None:
+def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) -> None:
     from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
-    from spikemesh.lm.registry import has_family, read_family
+    from spikemesh.lm.registry import BUILT_IN, DEFAULT_FAMILY, has_family, read_family
     from spikemesh.run.keys import get_admin_key_path
 
     genesis = run.read_genesis()
@@ -214,6 +214,8 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if has_family(genesis):
         family = read_family(genesis)
         print(f"the model has {format_model_size(family.num_weights, family.num_parameters)}")
+        if family.name not in BUILT_IN:
+            print("a ticket carries no code, so put the model in your installer, or send its file for `join --model`")
     if genesis.budget_tokens is not None:
         command = f"spikemesh admin budget {quote_path(run.path)} TOKENS"
         budget = format_tokens(genesis.budget_tokens)
@@ -240,11 +242,14 @@ def _print_summary(run: RunFolder, request: RunRequest) -> None:
     if request.public:
         text = saved.eval_data or f"random parts of {saved.data or dataset.name or 'the standard library'}"
         print(f"the run is public. Your node will screen guests' updates on {escape_name(text)} (see --eval-data)")
-        print(
-            "to see how many sealers it needs: "
-            "spikemesh plan --public --preset PRESET --workers GUESTS --tokens-per-s SPEED"
-        )
-        print("to measure SPEED on a typical guest's machine: spikemesh doctor --bench --preset PRESET")
+        if request.init_from is not None:  # The run does not know the options that once chose its model.
+            options = "--preset PRESET" if genesis.architecture == DEFAULT_FAMILY else "--model MODEL"
+        else:
+            preset = request.preset or (DEFAULT_PRESET if genesis.architecture == DEFAULT_FAMILY else None)
+            options = format_model_options(request.model, preset, assignments)
+        command = f"spikemesh plan --public --workers GUESTS --tokens-per-s SPEED {options}"
+        print(f"to see how many sealers it needs: {command}")
+        print(f"to measure SPEED on a typical guest's machine: spikemesh doctor --bench {options}")
     data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
     if request.buckets:

@@ -16,26 +16,30 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from spikemesh.errors import require_extras
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
-from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET, parse_overrides, with_budget
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
-from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_json
+from spikemesh.ui.cli.options import FAMILY_OPTION, JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
+from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
-from spikemesh.utils.system.terminal import quote_argument
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
     from spikemesh.lm.data.estimate import DatasetEstimate
     from spikemesh.lm.plan.planner import RunPlan
+    from spikemesh.models.spiking.size import SpikingSize
 
 _number_option = partial(typer.Option, min=1e-6, max=1e9)
 
 
 def plan(
-    preset: Annotated[str, typer.Option(help=PRESET_HELP, autocompletion=complete_preset)] = DEFAULT_PRESET,
+    model: Annotated[str | None, FAMILY_OPTION] = None,
+    preset: Annotated[
+        str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
+    ] = None,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
     workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
     public: Annotated[
@@ -78,8 +82,7 @@ def plan(
     tokens_per_s: Annotated[
         float | None,
         _number_option(
-            help="A worker's speed in tokens/s, as `spikemesh doctor --bench` prints it. Default: an estimate for an "
-            "NVIDIA T4, which exists only for `1b` and `10b`."
+            help="A worker's speed in tokens/s, as `spikemesh doctor --bench` prints it. Default: a rule of thumb."
         ),
     ] = None,
     bytes_per_token: Annotated[
@@ -100,26 +103,34 @@ def plan(
 ) -> None:
     """Estimate a run's model size, memory, disk, traffic, rounds and duration.
 
-    The command allocates no weights. It names the run's bottleneck, and says where each input comes from.
-    Without a training speed, it estimates only sizes. It cannot predict the loss. It quotes the speedups that were
-    measured with small models, and warns if the budget has too few rounds for the workers.
+    The command names the run's bottleneck, and says where each input comes from. It cannot predict the loss. It quotes
+    the speedups that were measured with small models, and warns if the budget has too few rounds for the workers.
 
     \b
     Examples:
       spikemesh plan --preset 25m
+      spikemesh plan --model hf:HuggingFaceTB/SmolLM2-135M
       spikemesh plan --preset 10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
       spikemesh plan --preset 10b --workers 50 --public --sealers 3
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
     from spikemesh.lm.plan.planner import Scenario, plan_run
+    from spikemesh.models.new_run import choose_model
+    from spikemesh.models.spiking.family import SpikingFamily
+    from spikemesh.models.spiking.size import estimate_spiking_size
 
+    is_spiking = model in (None, SpikingFamily.name)
+    if is_spiking:
+        preset = preset or DEFAULT_PRESET
+    else:
+        require_extras("train", what="planning for this model")
     with usage_errors("--set"):
         set_values = parse_overrides(assignments or ())
     with usage_errors("--tokens"):
         overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
-        configs = load_preset(preset, overrides=overrides)
+        configs = choose_model(model, preset, overrides)
     if not public and (sealers or sealer_mbit):
         raise typer.BadParameter("it applies only to a public run (--public)", param_hint="--sealers or --sealer-mbit")
     scenario = Scenario(
@@ -134,37 +145,35 @@ def plan(
         num_sealers=sealers,
         sealer_mbit=sealer_mbit,
     )
-    with usage_errors("--tokens-per-s"):
-        result = plan_run(configs, scenario)
+    result = plan_run(configs, scenario)
+    spiking = estimate_spiking_size(configs.model) if is_spiking else None
     if as_json:
-        speedups = msgspec.to_builtins(MEASURED_SPEEDUPS)
-        print_json({"preset": preset, **msgspec.to_builtins(result), "measured_speedups": speedups})
+        further = {"spiking": spiking, "measured_speedups": MEASURED_SPEEDUPS}
+        print_json({"model": model, "preset": preset, **msgspec.to_builtins(result), **msgspec.to_builtins(further)})
         return
+    name = escape_name(str(preset if is_spiking else model))
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
-    print(f"{escape_name(preset)}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
+    print(f"{name}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
     sections = {
-        "The model": _iter_model_rows,
-        "Each node": _iter_node_rows,
-        **({"Each sealer": _iter_sealer_rows} if public else {}),
-        "The run": _iter_run_rows,
-        "Measured speedups": _iter_speedup_rows,
-        "Inputs": _iter_input_rows,
+        "The model": _iter_model_rows(result, spiking),
+        "Each node": _iter_node_rows(result),
+        **({"Each sealer": _iter_sealer_rows(result)} if public else {}),
+        "The run": _iter_run_rows(result),
+        "Measured speedups": _iter_speedup_rows(result),
+        "Inputs": _iter_input_rows(result),
     }
-    for title, iter_rows in sections.items():
+    for title, rows in sections.items():
         print(f"\n{title}")
-        for label, text in iter_rows(result):
+        for label, text in rows:
             print(f"  {label:<22}{text}")
     timing = result.timing
-    if timing is None:
-        measured_preset = "PRESET" if assignments else quote_argument(preset)
+    if tokens_per_s is None:
+        options = format_model_options(model, preset, assignments or ())
         print(
-            "\nDurations need a worker's speed, and there is no estimate for this model and batch shape. Measure it "
-            f"on a typical worker with `spikemesh doctor --bench --preset {measured_preset}`, and pass it as "
-            "--tokens-per-s."
+            "\nThe durations rest on a rule of thumb, and a real worker may be far slower. Measure a typical one with "
+            f"`spikemesh doctor --bench {options}`, and pass its speed as --tokens-per-s."
         )
-        if assignments:
-            print("For PRESET, pass a file with the output of `spikemesh init --show NAME --set ...`.")
-    elif public:
+    if public:
         for advice in _iter_public_advice(result):
             print(f"\n{advice}")
     elif timing.bottleneck != "training":
@@ -194,17 +203,25 @@ def _estimate_dataset(
     return None
 
 
-def _iter_model_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+def _iter_model_rows(plan: RunPlan, spiking: SpikingSize | None) -> Iterator[tuple[str, str]]:
     size = plan.size
-    yield "shape", f"{format_count(size.num_layers, 'block')}, {size.num_neurons:,} neurons"
-    zeros = format_percent(1 - size.num_parameters / size.num_weights)
-    yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
-    yield "trainable parameters", f"{size.num_parameters:,}"
-    yield "  synapses", f"{size.num_synapses:,}"
-    yield "  others", f"{size.num_other_parameters:,} (embedding, convolutions, thresholds, leaks)"
-    yield "model file", _format_by_weight_format(size.file_bytes)
-    yield "generation memory", _format_by_weight_format(size.inference_bytes)
-    yield "operations per token", f"{size.operations:,} ({size.synaptic_events:,} synaptic events)"
+    update = format_bytes(plan.update_bytes)
+    if size.num_weights == size.num_parameters:
+        yield "update", f"{update}, far more than for a sparse model with as many weights (see --preset 1b)"
+        yield "parameters", f"{size.num_parameters:,}"
+    else:
+        ratio = size.num_weights / size.num_parameters
+        yield "update", f"{update}. A dense model with as many weights would send {ratio:.1f} times as much"
+        yield "dense weights", f"{size.num_weights:,} ({format_percent(1 - 1 / ratio)} are always zero)"
+        yield "trainable parameters", f"{size.num_parameters:,}"
+    if spiking is None:
+        return
+    yield "  synapses", f"{spiking.num_synapses:,}"
+    yield "  others", f"{spiking.num_other_parameters:,} (embedding, convolutions, thresholds, leaks)"
+    yield "shape", f"{format_count(spiking.num_layers, 'block')}, {spiking.num_neurons:,} neurons"
+    yield "model file", _format_by_weight_format(spiking.file_bytes)
+    yield "generation memory", _format_by_weight_format(spiking.inference_bytes)
+    yield "operations per token", f"{spiking.operations:,} ({spiking.synaptic_events:,} synaptic events)"
 
 
 def _format_by_weight_format(sizes: Mapping[str, int]) -> str:
@@ -222,8 +239,8 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     on_cpu = format_bytes(size.train_bytes)
     following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
+    yield "  sealers", f"{format_bytes(size.scoring_bytes)} more while they score the validation set, which needs torch"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
-    yield "  sealers", f"{format_bytes(plan.scoring_bytes)} more while they score the validation set"
     yield "  restore points", format_bytes(plan.restore_bytes)
     dataset = plan.scenario.dataset
     if dataset is not None:
@@ -239,10 +256,9 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
     else:
         yield "  dataset", f"{format_bytes(plan.data_traffic_bytes)} more down"
-    if plan.timing is not None:
-        down = format_bytes(plan.timing.download_bytes_per_day)
-        up = format_bytes(plan.timing.upload_bytes_per_day)
-        yield "traffic per day", f"{down} down, {up} up"
+    down = format_bytes(plan.timing.download_bytes_per_day)
+    up = format_bytes(plan.timing.upload_bytes_per_day)
+    yield "traffic per day", f"{down} down, {up} up"
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
 
 
@@ -261,14 +277,14 @@ def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in sealers.loads.items())
     yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
     yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU"
-    disk = format_bytes(plan.follower_disk_bytes + plan.scoring_bytes + sealers.scratch_bytes)
+    disk = format_bytes(plan.follower_disk_bytes + sealers.scratch_bytes)
     yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for pooling"
 
 
 def _iter_public_advice(plan: RunPlan) -> Iterator[str]:
     sealers = plan.sealers
     timing = plan.timing
-    assert sealers is not None and timing is not None
+    assert sealers is not None
     if timing.bottleneck != "training" and timing.busy_s[timing.bottleneck] > timing.round_s:
         yield (
             f"Guests cannot keep up with the pools, because of their {timing.bottleneck}, and will fall behind. To "
@@ -315,8 +331,6 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         yield "text read twice", f"{format_percent(plan.repeated_fraction)} of what the workers read, in {epochs}"
     yield "rounds", f"{plan.num_rounds:,}, in each of which a worker trains on {plan.round_tokens:,} tokens"
     timing = plan.timing
-    if timing is None:
-        return
     text_speed = f"{format_bytes(round(timing.bytes_per_s))}/s of text"
     yield "throughput", f"{timing.tokens_per_s:,.0f} tokens/s ({text_speed}), which is not a measure of progress"
     days = timing.duration_s / 86_400
@@ -351,5 +365,3 @@ def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     for item in plan.inputs:
         yield item.name, f"{item.origin:<10}{item.quantity}, {item.note}"
-    if plan.timing is not None and plan.scenario.tokens_per_s is None:
-        yield "", "To replace the estimated speed, pass that of `spikemesh doctor --bench` as `--tokens-per-s`."

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.utils.files.hub import shorten_cache_paths
+from spikemesh.utils.system.terminal import quote_argument
 
 MAX_LISTED = 5
 
@@ -66,6 +67,14 @@ def print_json(value: object) -> None:
     print(msgspec.json.encode(value, enc_hook=encode_json_value).decode(), flush=True)
 
 
+def format_model_options(model: str | None, preset: str | Path | None, assignments: Sequence[str]) -> str:
+    """Return the options with which a suggested command gets the same model as this one."""
+    options = [("--model", model), ("--preset", preset), *(("--set", text) for text in assignments)]
+    return escape_name(" ".join(f"{flag} {quote_argument(str(value))}" for flag, value in options if value))
+
+
 def format_model_size(num_weights: int, num_parameters: int) -> str:
-    """Format a model's dense weight count together with its number of trainable parameters."""
+    """Format a model's number of trainable parameters. A sparse model also gets its dense weight count."""
+    if num_weights == num_parameters:
+        return f"{num_parameters:,} parameters"
     return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"

@@ -14,7 +14,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from spikemesh.errors import SpikemeshError, require_extras
-from spikemesh.lm.presets import load_preset
+from spikemesh.lm.presets import parse_overrides
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.commands.doctor.bench_process import Options, Request, run_in_process
@@ -32,9 +32,12 @@ from spikemesh.utils.units import format_bytes
 def run_benchmark(options: Options, *, as_json: bool) -> None:
     """Run all parts and print their report, even after Ctrl-C. Then fail if any part has failed."""
     require_extras("node", "train")
-    if options.preset is not None:
-        with usage_errors("--preset"):
-            load_preset(options.preset)
+    from spikemesh.models.new_run import choose_model
+
+    with usage_errors():
+        overrides = parse_overrides(options.assignments)
+        if options.model or options.preset:  # Otherwise, the preset depends on the device.
+            choose_model(options.model, options.preset, overrides)
     treat_termination_as_interrupt()  # The temporary folder, which can hold gigabytes, is then deleted.
     with os_errors("making a temporary folder (set TMPDIR to use another one) in", get_temp_folder()):
         temporary = tempfile.TemporaryDirectory(prefix="spikemesh-bench-", dir=get_temp_folder())

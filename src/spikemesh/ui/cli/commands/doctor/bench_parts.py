@@ -24,12 +24,17 @@ import torch
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.create import create_run
 from spikemesh.lm.family import describe_size
-from spikemesh.lm.plan.planner import find_t4_speed
 from spikemesh.lm.plan.size import estimate_footprint
-from spikemesh.lm.presets import Preset, load_preset, with_budget
-from spikemesh.lm.train.device import DTYPES, DevicePlan, plan_training, select_device
-from spikemesh.models.benchmark import measure_round, measure_steps, read_preset
+from spikemesh.lm.presets import Preset, load_preset, parse_overrides, read_preset
+from spikemesh.lm.reference import check_device
+from spikemesh.lm.registry import DEFAULT_FAMILY, FAMILIES_VARIABLE, remember_family_file
+from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.device import plan_training, select_device
+from spikemesh.lm.train.step import DTYPES
+from spikemesh.models.benchmark import measure_round, measure_steps
+from spikemesh.models.new_run import choose_model
 from spikemesh.models.spiking.agreement import compare_with_cpu
+from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers.fused.check import TRITON_VARIABLE
 from spikemesh.models.spiking.model.fused_check import explain_unsupported, find_fused_problem
 from spikemesh.run.folder import RunFolder
@@ -41,7 +46,7 @@ from spikemesh.utils.system.terminal import use_utf8_streams
 from spikemesh.utils.units import format_bytes
 
 GPU_PRESET = "1b"
-"""The default on an NVIDIA GPU, because the planner has an estimate for it."""
+"""The default on an NVIDIA GPU."""
 SMALL_PRESET = "25m"
 """The default on other devices, and if the machine is too small for `GPU_PRESET`."""
 
@@ -52,6 +57,11 @@ NUM_BUDGET_ROUNDS = 4
 def run_part(request: Request, channel: Channel) -> None:
     """Run one part, and send its results and its errors as rows."""
     with _report_error(request.title, channel):
+        model = request.options.model
+        if model is not None and model.endswith(".py"):
+            # A measurement must not change which code the user's real runs load.
+            os.environ[FAMILIES_VARIABLE] = request.folder
+            remember_family_file(Path(model))
         if request.part == "setup":
             _set_up(request, channel)
         elif request.part == "round":
@@ -76,23 +86,27 @@ def _report_error(label: str, channel: Channel) -> Iterator[None]:
 def _set_up(request: Request, channel: Channel) -> None:
     """Choose the device and the preset, and create the run."""
     options = request.options
-    name = options.preset or SMALL_PRESET
-    preset = load_preset(name)
-    device = select_device(options.device, preset.model, preset.train)
+    overrides = parse_overrides(options.assignments)
+    needs_preset = options.preset is None and options.model in (None, DEFAULT_FAMILY)
+    name = SMALL_PRESET if needs_preset else options.preset
+    preset = choose_model(options.model, name, overrides)
+    device = select_device(options.device, preset.family, preset.train)
     channel.send(Row("device", _describe_device(device), device))
-    if options.preset is None and device == "cuda" and _fits(load_preset(GPU_PRESET), request):
+    if needs_preset and device == "cuda" and _fits(load_preset(GPU_PRESET, overrides), request):
         name = GPU_PRESET
-        preset = load_preset(name)
+        preset = load_preset(name, overrides)
+    title = ", ".join(Path(part).name for part in (options.model, name) if part)
     batch = f"{preset.train.batch_size} x {preset.train.seq_len} tokens per step"
-    channel.send(Row("preset", f"{Path(name).name}: {describe_size(preset.family)}; {batch}"))
+    channel.send(Row("preset", f"{title}: {describe_size(preset.family)}; {batch}"))
 
+    train = preset.train.replace(budget_tokens=NUM_BUDGET_ROUNDS * preset.train.round_tokens)
+    outer = preset.outer.replace(round_s=0.0)  # Only a public run may set it.
     fit = create_run(
         RunFolder(request.run_path),
         data=None,
         name="benchmark",
-        preset=name,
+        preset=Preset(preset.family, train, outer),
         seed=0,
-        overrides=with_budget({}, NUM_BUDGET_ROUNDS * preset.train.round_tokens),
         node_options={"restore-gb": 0},
         progress=channel,
     )
@@ -122,7 +136,7 @@ def _fits(preset: Preset, request: Request) -> bool:
 
 def _choose_plan(preset: Preset, options: Options, *, allow_fused: bool) -> DevicePlan:
     return plan_training(
-        preset.model,
+        preset.family,
         preset.train,
         device=options.device,
         precision=options.precision,
@@ -134,7 +148,7 @@ def _choose_plan(preset: Preset, options: Options, *, allow_fused: bool) -> Devi
 def _report_steps(request: Request, channel: Channel) -> None:
     """Compare a step of the plain or the fused plan with a plain step on the CPU, and then time that plan."""
     folder = RunFolder(request.run_path)
-    preset = read_preset(folder)
+    preset = read_preset(folder.read_genesis())
     title = request.title
     is_fused = request.part == "fused"
     channel.begin("compiling and checking the kernels", 0)
@@ -154,7 +168,6 @@ def _report_steps(request: Request, channel: Channel) -> None:
     channel.send(Row(f"{title} speed", text, speed))
     scope = "the whole process; its tensors were" if plan.device == "cpu" else "it was"
     details = {
-        "planner's estimate": _compare_with_estimate(preset, speed.tokens_per_s),
         "peak memory": f"{format_bytes(speed.peak_bytes)} ({scope} estimated at {format_bytes(speed.estimated_bytes)})",
         "training loss": f"{speed.first_loss_bpb:.3f} -> {speed.last_loss_bpb:.3f} bits per byte",
     }
@@ -163,6 +176,9 @@ def _report_steps(request: Request, channel: Channel) -> None:
 
 def _explain_unfused(preset: Preset, plan: DevicePlan, channel: Channel) -> None:
     """Report why the fused kernels are not used. That is an error if they should have worked."""
+    if not isinstance(preset.family, SpikingFamily):
+        channel.send(Row("fused kernels", "this model has none for this device"))
+        return
     device = torch.device(plan.device)
     reason = explain_unsupported(preset.model, device)
     if reason is None:
@@ -174,18 +190,16 @@ def _explain_unfused(preset: Preset, plan: DevicePlan, channel: Channel) -> None
 def _compare_with_cpu(title: str, preset: Preset, plan: DevicePlan, channel: Channel) -> None:
     label = f"{title} {plan.precision}"
     with _report_error(label, channel):
-        agreement = compare_with_cpu(preset.model, preset.train, plan)
+        if not isinstance(preset.family, SpikingFamily):
+            if plan.device != "cpu":
+                check_device(preset.family, preset.train, plan)
+                channel.send(Row(label, "its loss agrees with the CPU's. Gradients were not compared"))
+            return
+        agreement = compare_with_cpu(preset.family, preset.train, plan)
         difference = f"loss {agreement.loss_difference_bpb:+.4f} bits per byte from a plain step on the CPU"
         error = f"tensors within {agreement.error:.1%} (worst: {agreement.worst_tensor})"
         channel.send(Row(label, f"{difference}, {error}", agreement))
         agreement.require_close(get_device_name(plan.device))
-
-
-def _compare_with_estimate(preset: Preset, tokens_per_s: float) -> str:
-    estimate = find_t4_speed(preset)
-    if estimate is None:
-        return "none for this preset"
-    return f"{estimate:,.0f} tokens/s for a T4 with the fused kernels; this is {tokens_per_s / estimate:.0%} of that"
 
 
 def _report_round(request: Request, channel: Channel) -> None:
@@ -195,7 +209,7 @@ def _report_round(request: Request, channel: Channel) -> None:
     speed = measure_round(folder, node_options, num_steps=options.num_steps, progress=channel)
     text = f"{speed.tokens_per_s:,.0f} tokens/s with publishing and without peers ({speed.plan})"
     channel.send(Row(f"{request.title} speed", text, speed))
-    round_steps = read_preset(folder).train.inner_steps
+    round_steps = read_preset(folder.read_genesis()).train.inner_steps
     details = {
         "duration": f"{speed.round_s:.1f} s for {round_steps} steps, extrapolated from those around the round's end",
         "waiting for the host": f"{speed.waiting_s / speed.round_s:.1%} of the time ({speed.waiting_s:.2f} s)",

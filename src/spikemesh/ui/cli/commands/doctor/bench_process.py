@@ -29,9 +29,11 @@ MAX_QUOTED_CHARS = 300
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """The command's options. Without a `preset`, the device decides."""
+    """The command's options. Without a `preset` for the spiking model, the device decides."""
 
+    model: str | None = None
     preset: str | None
+    assignments: tuple[str, ...] = ()
     device: str
     precision: str
     micro_batch: int

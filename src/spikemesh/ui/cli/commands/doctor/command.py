@@ -34,11 +34,13 @@ from spikemesh.ui.cli.commands.doctor.folder import check_folder
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     DEVICE_HELP,
+    FAMILY_OPTION,
     JSON_OPTION,
     MICRO_BATCH_HELP,
     PRECISION_HELP,
     PRESET_HELP,
     RELAY_HELP,
+    SET_OPTION,
     Device,
     Precision,
     complete_preset,
@@ -79,6 +81,8 @@ def doctor(
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
+    model: Annotated[str | None, FAMILY_OPTION] = None,
+    assignments: Annotated[list[str] | None, SET_OPTION] = None,
     preset: Annotated[
         str | None,
         _bench_option(
@@ -98,22 +102,30 @@ def doctor(
 
     With --bench, it trains a new model on Python's standard library for a few minutes, and prints a report to paste
     into an issue. It compares a GPU's steps with the CPU's, times them without and with the fused kernels, and times
-    the publishing of a round. It uses no network, and deletes its temporary folder afterward.
+    the publishing of a round. It uses the network only for a model on the Hub, and deletes its temporary folder.
 
     \b
     Examples:
       spikemesh doctor
       spikemesh doctor TICKET
       spikemesh doctor --bench
+      spikemesh doctor --bench --model my_model.py
     """
     if bench:
         refuse_options(context, ["run", "folder", "bind", "bucket", "relay"], "cannot be combined with --bench")
         bench_options = Options(
-            preset=preset, device=device, precision=precision, micro_batch=micro_batch, num_steps=steps
+            model=model,
+            preset=preset,
+            assignments=tuple(assignments or ()),
+            device=device,
+            precision=precision,
+            micro_batch=micro_batch,
+            num_steps=steps,
         )
         run_benchmark(bench_options, as_json=as_json)
         return
-    refuse_options(context, ["preset", "device", "precision", "micro_batch", "steps"], "applies only with --bench")
+    bench_only = ["model", "preset", "assignments", "device", "precision", "micro_batch", "steps"]
+    refuse_options(context, bench_only, "applies only with --bench")
     if bind:
         with usage_errors("--bind"):
             bind = check_bind(bind)
