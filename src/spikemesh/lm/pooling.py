@@ -62,7 +62,7 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
     """
     preset = read_preset(genesis)
     check_once = cache(partial(check_reference, preset.family, genesis))
-    get_text = cache(partial(open_eval_text, genesis, config))
+    get_text = cache(lambda: open_eval_text(genesis, config, preset.family.chat_template))
 
     def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:
         check_once()

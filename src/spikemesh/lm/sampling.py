@@ -65,7 +65,7 @@ class ModuleSampler:
         num_remaining = num_bytes
         for _ in range(num_bytes + 1):  # This also ends a text whose tokens have no bytes.
             token = allowed[choose(next(predictions)[allowed])]
-            if token == self._tokenizer.end_of_text:
+            if token in self._tokenizer.stop_tokens:
                 return
             tokens.append(token)
             allowed = all_tokens

@@ -32,6 +32,7 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.stream import MIX_BYTES, Position
 from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.dataset_setup import describe_corpus, sanitize_name
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import read_with_backup, write_with_backup
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
@@ -92,6 +93,7 @@ class WorkerDataset:
         held_out: Passages on which the worker measures losses. There may be none.
         saved: What to save in the node's folder, if the dataset is the worker's own.
         summary: What was found in the worker's own dataset, if it has just been sampled.
+        has_conversations: Whether that sample depends on the chat template.
     """
 
     name: str
@@ -101,6 +103,7 @@ class WorkerDataset:
     held_out: tuple[bytes, ...]
     saved: SavedDataset | None = None
     summary: Notice | None = None
+    has_conversations: bool = False
 
     @property
     def is_remote(self) -> bool:
@@ -151,7 +154,12 @@ def get_run_dataset(genesis: Genesis, config: NodeConfig) -> WorkerDataset:
 
 
 def load_own_dataset(
-    folder: RunFolder, config: NodeConfig, *, is_explicit: bool, progress: Progress = SILENT
+    folder: RunFolder,
+    config: NodeConfig,
+    *,
+    is_explicit: bool,
+    chat_template: ChatTemplate | None = None,
+    progress: Progress = SILENT,
 ) -> WorkerDataset:
     """List and sample the dataset that the node's options name. This writes nothing.
 
@@ -170,7 +178,7 @@ def load_own_dataset(
         return _make_own_dataset(saved.listing, saved.num_bytes, saved.held_out, saved)
 
     try:
-        corpus = Corpus.load(location, column=config.column, progress=progress)
+        corpus = Corpus.load(location, column=config.column, chat_template=chat_template, progress=progress)
     except DataError as error:
         if is_explicit:
             raise
@@ -189,7 +197,7 @@ def load_own_dataset(
         saved = SavedDataset(data=config.data, prefixes={name: _hash_prefix(paths[name]) for name in sampled})
     else:
         saved = SavedDataset(data=config.data, listing=listing, num_bytes=num_bytes, held_out=held_out)
-    return _make_own_dataset(listing, num_bytes, held_out, saved, describe_corpus(corpus))
+    return _make_own_dataset(listing, num_bytes, held_out, saved, corpus)
 
 
 def check_enough_text(corpus: Corpus) -> None:
@@ -202,7 +210,7 @@ def check_enough_text(corpus: Corpus) -> None:
 
 
 def _make_own_dataset(
-    listing: Listing, num_bytes: int, held_out: tuple[bytes, ...], saved: SavedDataset, summary: Notice | None = None
+    listing: Listing, num_bytes: int, held_out: tuple[bytes, ...], saved: SavedDataset, corpus: Corpus | None = None
 ) -> WorkerDataset:
     return WorkerDataset(
         name=saved.data,
@@ -211,7 +219,8 @@ def _make_own_dataset(
         num_bytes=num_bytes,
         held_out=held_out,
         saved=saved,
-        summary=summary,
+        summary=None if corpus is None else describe_corpus(corpus),
+        has_conversations=corpus is not None and corpus.has_conversations,
     )
 
 
@@ -242,14 +251,17 @@ class OpenDataset:
         pieces: The text, without the run's validation set. Loading a piece waits out any outage, until `close`.
     """
 
-    def __init__(self, dataset: WorkerDataset, genesis: Genesis, folder: RunFolder) -> None:
+    def __init__(
+        self, dataset: WorkerDataset, genesis: Genesis, folder: RunFolder, chat_template: ChatTemplate | None = None
+    ) -> None:
         if dataset.saved is not None:
             write_with_backup(folder.path / DATASET, msgspec.json.encode(dataset.saved))
         self._dataset = dataset
         self._position_path = folder.path / POSITION
         self._files = dataset.open_files(Retrier())
         cache = folder.path / DATA_CACHE
-        reader = PieceReader(self._files, excluded=read_run_dataset(genesis).excluded, scratch_folder=cache)
+        excluded = read_run_dataset(genesis).excluded
+        reader = PieceReader(self._files, excluded=excluded, scratch_folder=cache, chat_template=chat_template)
         self.pieces = PieceCache(reader, cache)
 
     def read_position(self) -> Position | None:

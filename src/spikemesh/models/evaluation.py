@@ -104,7 +104,7 @@ def evaluate_model(
 ) -> Evaluation:
     """Measure the loss of a model that is already open. See `evaluate`."""
     if data is not None:
-        stream = DocumentStream(data, column, progress)
+        stream = DocumentStream(data, column, progress, model.family.chat_template)
         evaluation = _evaluate_documents(model, stream, stream.num_bytes, weight_format, progress)
         return msgspec.structs.replace(evaluation, skipped=stream.skipped)
     if model.folder is None or model.genesis is None:

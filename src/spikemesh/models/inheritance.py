@@ -20,7 +20,9 @@ from spikemesh.lm.dataset_setup import NewDataset
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.family import Family, FamilyConfig
 from spikemesh.lm.presets import PRESET_NAMES, Preset, build_preset, flatten_sections, load_preset
+from spikemesh.lm.reference import compute_reference_losses, losses_agree
 from spikemesh.lm.registry import read_family
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
@@ -80,8 +82,10 @@ class PretrainedModel:
                 raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
             configs = load_preset(preset, {}, type(family), family.files)
             source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
+            if folder.has_genesis and configs.train.step_size == 1:  # It was measured for the family's optimizers.
+                source_values["train.step_size"] = folder.read_genesis().train["step_size"]
         configs = build_preset({**source_values, **overrides}, type(family), family.files)
-        if _get_function_key(configs.family) != _get_function_key(family):
+        if not _compute_the_same(configs.family, family):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
             old = {name: source_values[name] for name in new}
             raise ValueError(
@@ -132,10 +136,12 @@ def inherit_options(
     return options
 
 
-def load_inherited_corpus(source: Path, data: str, column: str, progress: Progress) -> Corpus:
+def load_inherited_corpus(
+    source: Path, data: str, column: str, chat_template: ChatTemplate | None, progress: Progress
+) -> Corpus:
     """Sample the own dataset of the node in `source`. `data` is its saved option."""
     try:
-        return Corpus.load(decode_dataset(data), column=column, progress=progress)
+        return Corpus.load(decode_dataset(data), column=column, chat_template=chat_template, progress=progress)
     except DataError as error:
         raise DataError(
             f"{error.problem}\nThat is the dataset of {source}.",
@@ -156,8 +162,10 @@ def _format_values(values: Mapping[str, object]) -> str:
     return ", ".join(f"{name}={json.dumps(value)}" for name, value in values.items())
 
 
-def _get_function_key(family: Family) -> tuple[object, ...]:
-    """Return the parts of a config that determine what a model computes from its weights, as far as known."""
-    if isinstance(family, SpikingFamily):
-        return family.config.shuffle_seed, family.tensors, family.config.architecture
-    return family.tensors
+def _compute_the_same(new: Family, old: Family) -> bool:
+    """Return whether two models of a family give the same predictions for the same weights."""
+    if new.tensors != old.tensors:
+        return False
+    if isinstance(old, SpikingFamily):
+        return (new.config.shuffle_seed, new.config.architecture) == (old.config.shuffle_seed, old.config.architecture)
+    return new.config == old.config or losses_agree(compute_reference_losses(new), compute_reference_losses(old))

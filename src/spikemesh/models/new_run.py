@@ -32,9 +32,10 @@ from spikemesh.lm.presets import (
     Preset,
     load_preset,
 )
-from spikemesh.lm.registry import DEFAULT_FAMILY, NAME_PATTERN, find_family, load_family_file, remember_family_file
+from spikemesh.lm.registry import DEFAULT_FAMILY, load_chosen_family, remember_family_file
 from spikemesh.models.inheritance import PretrainedModel, inherit_dataset, inherit_options, load_inherited_corpus
 from spikemesh.models.loading import find_source_run
+from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.progress import SILENT, Progress
@@ -69,7 +70,8 @@ def choose_model(model: str | None, preset: str | Path | None, overrides: Mappin
     """Resolve the options `--model`, `--preset` and `--set`. This writes nothing.
 
     Args:
-        model: The name of an installed family, or the path of a Python file. None is the spiking model.
+        model: `hf:OWNER/NAME`, a folder of transformers, the name of an installed family, or the path of a Python
+            file. None is the spiking model.
 
     Raises:
         ValueError: If the preset or an override is invalid.
@@ -79,7 +81,9 @@ def choose_model(model: str | None, preset: str | Path | None, overrides: Mappin
         return load_preset(preset or DEFAULT_PRESET, overrides)
     if preset in PRESET_NAMES:
         raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
-    family_class = find_family(model) if NAME_PATTERN.fullmatch(model) else load_family_file(Path(model))
+    if is_transformers_model(model):
+        return load_model_preset(model, preset, overrides)
+    family_class = load_chosen_family(model)
     return load_preset(preset, overrides, family_class)
 
 
@@ -123,12 +127,13 @@ def create_requested_run(
     model = PretrainedModel.read(source, request.preset, request.overrides)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
     column = str(options.get("column", DEFAULT_COLUMN))
+    chat_template = model.configs.family.chat_template
     corpus = None
     if request.data is not None:
-        corpus = Corpus.load(request.data, column=column, progress=progress)
+        corpus = Corpus.load(request.data, column=column, chat_template=chat_template, progress=progress)
         options |= _examine_dataset(request.data, corpus, on_notice)
     elif "data" in options:
-        corpus = load_inherited_corpus(source, str(options["data"]), column, progress)
+        corpus = load_inherited_corpus(source, str(options["data"]), column, chat_template, progress)
         on_notice(describe_corpus(corpus))
     dataset = inherit_dataset(source) if request.data is None else None
     if corpus is not None:
@@ -170,7 +175,11 @@ def _create_from_scratch(
     corpus = None
     if request.data is not None:
         corpus = Corpus.load(
-            request.data, column=column, min_bytes=count_sample_bytes(configs.family), progress=progress
+            request.data,
+            column=column,
+            min_bytes=count_sample_bytes(configs.family),
+            chat_template=configs.family.chat_template,
+            progress=progress,
         )
         options |= _examine_dataset(request.data, corpus, on_notice)
     fit = create_run(

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data.documents import Text, find_spaced_slices, to_documents
-from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, TextTokenizer, Tokens
+from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, TextTokenizer, TokenBlock, Tokens
 
 NUM_PROBES = 64
 PROBE_BYTES = 2048
@@ -44,7 +44,10 @@ class TokenizedText:
     def bytes_per_token(self) -> float:
         """The mean size of a token in a fixed sample of the text. Raise `DataError` if the text is empty."""
         tokens = np.concatenate(self.encode_spaced_pieces(num_pieces=NUM_PROBES, piece_bytes=PROBE_BYTES))
-        return self.tokenizer.count_bytes(tokens) / len(tokens)
+        num_bytes = self.tokenizer.count_bytes(tokens)
+        if num_bytes == 0:
+            raise DataError("the model's tokenizer drops all of this text.", hint="Use another dataset.")
+        return num_bytes / len(tokens)
 
     def encode_spaced_pieces(self, *, num_pieces: int, piece_bytes: int) -> list[Tokens]:
         """Encode evenly spaced pieces of the text. The end-of-text token separates a piece's documents.
@@ -73,16 +76,12 @@ class TokenizedText:
     def find_offsets(self, first_token: int, stride: int) -> npt.NDArray[np.int64]:
         """Encode the whole text, and return the byte offsets of the tokens `first_token + i * stride`."""
         found = [np.empty(0, np.int64)]
-        offset = 0
         next_token = first_token  # Counted from the start of the current block.
-        for tokens in self._iter_tokens(0, BLOCK_BYTES):
-            sizes = self.tokenizer.token_sizes[tokens]
-            ends = offset + np.cumsum(sizes, dtype=np.int64)
+        for tokens, offsets in self._iter_blocks(0, BLOCK_BYTES):
             if next_token < len(tokens):
-                found.append(ends[next_token::stride] - sizes[next_token::stride])
+                found.append(offsets[next_token::stride].copy())  # A view would keep the whole block in memory.
                 next_token += stride * len(found[-1])
             next_token -= len(tokens)
-            offset = int(ends[-1]) if len(tokens) else offset
         return np.concatenate(found)
 
     def _read_sequence(self, start: int, num_tokens: int) -> Tokens:
@@ -90,20 +89,21 @@ class TokenizedText:
         pieces = []
         num_missing = num_tokens
         while True:
-            for tokens in self._iter_tokens(start, block_bytes):
+            for tokens, _ in self._iter_blocks(start, block_bytes):
                 pieces.append(tokens[:num_missing])
                 num_missing -= len(pieces[-1])
                 if num_missing == 0:
                     return np.concatenate(pieces)
             start = 0
 
-    def _iter_tokens(self, start: int, block_bytes: int) -> Iterator[Tokens]:
+    def _iter_blocks(self, start: int, block_bytes: int) -> Iterator[TokenBlock]:
         """Yield the tokens from the byte offset `start` to the end of the text, in pieces."""
         for document, offset in self.text.iter_documents(start):
             if offset == 0:
-                yield np.array([self.tokenizer.end_of_text], np.int64)
-            rest = memoryview(document)[offset:] if isinstance(document, bytes) else document[offset:]
-            yield from self.tokenizer.iter_encode(rest, block_bytes)
+                yield TokenBlock(np.array([self.tokenizer.end_of_text], np.int64), np.array([start], np.int64))
+            for tokens, offsets in self.tokenizer.iter_blocks(document, offset, block_bytes):
+                yield TokenBlock(tokens, offsets + (start - offset))
+            start += len(document) - offset
 
 
 def sample_batch(text: TokenizedText, *, seed: int, step: int, batch_size: int, seq_len: int) -> Tokens:

@@ -13,6 +13,7 @@ from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
 from spikemesh.lm.data.sources import list_dataset
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.progress import SILENT, Progress
 
 SAMPLE_PIECES = 8
@@ -42,6 +43,7 @@ class Corpus:
         held_out: Documents that are held out, entirely or at their end.
         num_dataset_bytes: The estimated size of the text in all training files.
         skipped: The reason for each file that is known to be skipped.
+        has_conversations: Whether the text depends on the chat template.
     """
 
     listing: Listing
@@ -49,6 +51,7 @@ class Corpus:
     held_out: list[Document]
     num_dataset_bytes: int
     skipped: Mapping[str, str]
+    has_conversations: bool = False
 
     @classmethod
     def load(
@@ -57,13 +60,14 @@ class Corpus:
         *,
         column: str = DEFAULT_COLUMN,
         min_bytes: int = 0,
+        chat_template: ChatTemplate | None = None,
         progress: Progress = SILENT,
     ) -> Corpus:
         """List and sample a dataset that the user has named. `list_dataset` and `sample` describe the arguments."""
         progress.begin("listing the dataset", 0)
         listing, skipped = list_dataset(location, column)
         files = _open_own(listing)
-        return cls.sample(files, min_bytes=min_bytes, skipped=skipped, progress=progress)
+        return cls.sample(files, min_bytes=min_bytes, chat_template=chat_template, skipped=skipped, progress=progress)
 
     @classmethod
     def sample(
@@ -71,6 +75,7 @@ class Corpus:
         files: DatasetFiles,
         *,
         min_bytes: int = 0,
+        chat_template: ChatTemplate | None = None,
         first_piece: int = 0,
         skipped: Mapping[str, str] = {},
         progress: Progress = SILENT,
@@ -86,14 +91,14 @@ class Corpus:
             DataError: If the dataset has no text, or if most of it is unusable.
         """
         progress.begin("sampling the dataset", 0)
-        reader = PieceReader(files)
+        reader = PieceReader(files, chat_template=chat_template)
         sample = _read_sample(reader, min_bytes, SAMPLE_PIECES, first_piece)
         train = [part for document in sample.documents for part in reader.get_training_text(document)]
         train_text = ConcatenatedText(train)
         reasons = reader.skipped.describe()
         held_out = sample.documents
         if files.listing.validation:
-            validation_reader = PieceReader(files, is_validation=True)
+            validation_reader = PieceReader(files, chat_template=chat_template, is_validation=True)
             held_out = _read_sample(validation_reader, 0, VALIDATION_PIECES, first_piece).documents
             reasons |= validation_reader.skipped.describe()
         return cls(
@@ -102,6 +107,7 @@ class Corpus:
             held_out=[document for document in held_out if document.held_out_start < len(document.text)],
             num_dataset_bytes=sample.num_dataset_bytes,
             skipped={**reasons, **skipped},
+            has_conversations=reader.has_conversations,
         )
 
     @property
@@ -163,15 +169,22 @@ class DocumentStream:
         DataError: If the dataset has no text, or if most of it is unusable.
     """
 
-    def __init__(self, location: str | Path, column: str = DEFAULT_COLUMN, progress: Progress = SILENT) -> None:
+    def __init__(
+        self,
+        location: str | Path,
+        column: str = DEFAULT_COLUMN,
+        progress: Progress = SILENT,
+        chat_template: ChatTemplate | None = None,
+    ) -> None:
         progress.begin("scanning the dataset", 0)
         listing, self._unlisted = list_dataset(location, column, for_scoring=True)
         self._files = _open_own(listing)
-        self._reader = PieceReader(self._files)
+        self._chat_template = chat_template
+        self._reader = PieceReader(self._files, chat_template=self._chat_template)
         self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES, 0).num_dataset_bytes
 
     def __iter__(self) -> Iterator[bytes]:
-        self._reader = PieceReader(self._files)
+        self._reader = PieceReader(self._files, chat_template=self._chat_template)
         for file in self._files.listing.train:
             yield from filter(None, self._reader.iter_texts(FilePart(file, range(file.num_bytes))))
 

@@ -28,10 +28,10 @@ from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
 from spikemesh.lm.data.files import RangeFile, Stopped
 from spikemesh.lm.data.layout import get_suffix
-from spikemesh.lm.data.tables import JSON_SUFFIXES, check_table_format, decode_json, read_row
+from spikemesh.lm.data.tables import JSON_SUFFIXES, Conversation, check_table_format, decode_json, read_row
 from spikemesh.utils.files.text import find_bom_encoding
 
-Row = bytes | DataError
+Row = bytes | Conversation | DataError
 """The text of a document, or the reason why a row has none."""
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -191,7 +191,7 @@ def _iter_json_array(stream: IO[bytes], column: str) -> Iterator[Row]:
 
 def _read_text(row: object, column: str) -> Row:
     try:
-        return read_row(row, column).encode(errors="replace")
+        return read_row(row, column)
     except DataError as error:
         return error
     except RecursionError:

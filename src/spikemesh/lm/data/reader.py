@@ -20,6 +20,8 @@ from spikemesh.lm.data.formats import iter_rows, widen_to_large_segments
 from spikemesh.lm.data.http import Unreadable
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
+from spikemesh.lm.data.tables import Conversation
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
 
 MAX_UNSPLIT_BYTES = 64 << 10
 MIN_UNSPLIT_DOCUMENTS = 200
@@ -131,10 +133,12 @@ class PieceReader:
         is_validation: Whether to read the dataset's validation split instead of the training files.
         excluded: The text of the run's validation set. A worker's own dataset may have it anywhere.
         scratch_folder: Where to download files that are pinned by their hash. None is the system's temporary folder.
+        chat_template: Renders conversations. Without one, each turn becomes `ROLE: TEXT`.
 
     Attributes:
         table: The pieces.
         skipped: What was skipped since this object was created.
+        has_conversations: Whether any row so far was a conversation.
     """
 
     def __init__(
@@ -144,11 +148,14 @@ class PieceReader:
         is_validation: bool = False,
         excluded: Iterable[Excluded] = (),
         scratch_folder: Path | None = None,
+        chat_template: ChatTemplate | None = None,
     ) -> None:
         self.files = files
         self.table = PieceTable(files.listing.validation if is_validation else files.listing.train)
         self.excluded = {passage.key: passage for passage in excluded}
         self.skipped = Skipped()
+        self.has_conversations = False
+        self._chat_template = chat_template
         self._is_validation = is_validation
         self._scratch_folder = scratch_folder
         self._usability = _Usability()
@@ -225,6 +232,9 @@ class PieceReader:
         try:
             with self.files.open(file, self._scratch_folder) as opened:
                 for row in iter_rows(opened, file.path, offsets, self.files.listing.column):
+                    if isinstance(row, Conversation):
+                        self.has_conversations = True
+                        row = self._chat_template(row.messages) if self._chat_template else row.plain_text
                     if isinstance(row, DataError):
                         self.skipped.num_rows += 1
                         self.skipped.add_example(file.name, row)

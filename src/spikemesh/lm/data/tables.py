@@ -8,24 +8,49 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from spikemesh.errors import DataError
+from spikemesh.lm.tokenizer.protocol import Messages
 
 FEATHER_MAGIC = b"ARROW1\0\0"
 
 MAX_LISTED_COLUMNS = 8
 
+SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
+
 _NOT_TEXT = object()
 """Stands for a missing column, which is an error, unlike a null value."""
 
 
-def read_row(row: object, column: str) -> str:
+class Conversation(NamedTuple):
+    """The turns of a chat, and the text that stands for them if the model has no chat template."""
+
+    messages: Messages
+    plain_text: bytes
+
+
+def read_row(row: object, column: str) -> bytes | Conversation:
     """Return the text in `column` of a row, or raise `DataError`. A row that is a string or a list is used whole."""
-    text = _to_text(row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row)
+    value = row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row
+    text = _to_text(value)
     if text is None:
         raise _explain_missing_text(row, column)
-    return text
+    data = text.encode(errors="replace")
+    messages = list(map(_to_message, value)) if isinstance(value, list) else []
+    return Conversation(messages, data) if data and messages and all(messages) else data
+
+
+def _to_message(item: object) -> dict[str, object]:
+    """Convert a chat turn to OpenAI's layout. The result is empty for anything else."""
+    match item:
+        case {"from": str(role), "value": content}:
+            return {"role": SHAREGPT_ROLES.get(role, role), "content": _to_text(content)}
+        case {"role": str(role), **fields} if "content" in fields or "tool_calls" in fields:
+            # In Parquet, every turn has the fields of all turns, and a template would take a null for a tool call.
+            present = {str(key): value for key, value in fields.items() if value is not None}
+            return present | {"role": role, "content": _to_text(fields.get("content"))}
+    return {}
 
 
 def _to_text(value: object) -> str | None:

@@ -81,6 +81,7 @@ def load_preset(
     overrides: Mapping[str, object] = {},
     family_class: type[Family] | None = None,
     model_files: Mapping[str, bytes] = {},
+    defaults: Mapping[str, object] = {},
 ) -> Preset:
     """Load a preset and apply overrides to it.
 
@@ -89,6 +90,7 @@ def load_preset(
         overrides: Values by dotted key, such as `{"model.d_model": 256}`.
         family_class: The model's family. None is the spiking model.
         model_files: See `Family.files`.
+        defaults: Values that replace the family's defaults for this model.
 
     Raises:
         ValueError: The preset or a key does not exist, or a value has the wrong type or is out of bounds.
@@ -99,7 +101,7 @@ def load_preset(
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{str(preset)!r} is not valid TOML: {error}") from error
     try:
-        return build_preset({**flatten_sections(sections), **overrides}, family_class, model_files)
+        return build_preset({**defaults, **flatten_sections(sections), **overrides}, family_class, model_files)
     except ValueError as error:
         if preset is None or preset in _FILES:
             raise

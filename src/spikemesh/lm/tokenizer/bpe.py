@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels import native
-from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, LazyBytes, Tokens
+from spikemesh.lm.tokenizer.protocol import BLOCK_BYTES, LazyBytes, TokenBlock, Tokens
 
 END_OF_TEXT = 256
 """The token that precedes each document. It has no bytes, and no text is encoded as it."""
@@ -51,6 +51,7 @@ class Tokenizer:
     """
 
     end_of_text = END_OF_TEXT
+    stop_tokens = frozenset({END_OF_TEXT})
 
     def __init__(self, merges: Iterable[Sequence[int]] = ()) -> None:
         self.merges = tuple((left, right) for left, right in merges)
@@ -93,13 +94,19 @@ class Tokenizer:
 
     def iter_encode(self, text: LazyBytes, block_bytes: int = BLOCK_BYTES) -> Iterator[Tokens]:
         """Yield the tokens of some bytes in pieces, some of which may be empty. Read `block_bytes` at a time."""
+        return (block.tokens for block in self.iter_blocks(text, 0, block_bytes))
+
+    def iter_blocks(self, text: LazyBytes, start: int, block_bytes: int) -> Iterator[TokenBlock]:
+        """Like `iter_encode`, for the bytes from `start` on, and with the offset of each token."""
         rest = b""
-        for start in range(0, len(text), block_bytes):
-            block = rest + bytes(text[start : start + block_bytes])
-            end = native.measure_complete_words(block)
-            yield self.encode(block[:end])
+        for first in range(start, len(text), block_bytes):
+            block = rest + bytes(text[first : first + block_bytes])
+            is_last = first + block_bytes >= len(text)
+            end = len(block) if is_last else native.measure_complete_words(block)
+            tokens = self.encode(block[:end])
+            sizes = self.token_sizes[tokens]
+            yield TokenBlock(tokens, first - len(rest) + np.cumsum(sizes, dtype=np.int64) - sizes)
             rest = block[end:]
-        yield self.encode(rest)
 
     def decode(self, tokens: Iterable[int]) -> bytes:
         """Return the bytes of some tokens. They may begin or end within a UTF-8 character.

@@ -34,7 +34,7 @@ def learn_tokenizer(sample: Iterable[bytes], vocab_size: int) -> Tokenizer:
     """
     import tokenizers
 
-    spellings = _spell_bytes()
+    spellings = spell_bytes()
     learner = tokenizers.Tokenizer.from_str(json.dumps(_describe({}, [])))
     trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=vocab_size - 1,  # It does not know the end-of-text token.
@@ -58,7 +58,7 @@ def learn_tokenizer(sample: Iterable[bytes], vocab_size: int) -> Tokenizer:
 
 def describe_tokenizer(tokenizer: Tokenizer) -> dict[str, Any]:
     """Return the contents of a `tokenizer.json` that gives the same IDs. This does not need the library."""
-    byte_spellings = _spell_bytes()
+    byte_spellings = spell_bytes()
     spellings = ["".join(byte_spellings[byte] for byte in token) for token in tokenizer.token_bytes]
     spellings[END_OF_TEXT] = END_OF_TEXT_NAME
     vocabulary = {spelling: token for token, spelling in enumerate(spellings)}
@@ -80,7 +80,7 @@ def _describe(vocabulary: dict[str, int], merges: list[list[str]]) -> dict[str, 
     }
 
 
-def _spell_bytes() -> list[str]:
+def spell_bytes() -> list[str]:
     """Return each byte's character. A visible Latin-1 byte is itself, and the others are those from U+0100 on."""
     unused = map(chr, count(0x100))
     return [char if char.isprintable() and char != " " else next(unused) for char in map(chr, range(256))]

@@ -59,6 +59,9 @@ MAX_BLOB_BYTES = 1 << 40
 
 MAX_GENESIS_BYTES = 4 << 20
 """Enough for the list of a dataset's files, and small enough for one message."""
+MAX_PACKED_FILES_BYTES = 3 << 20
+"""The most that the model's files may take of that."""
+MAX_REFERENCE_LOSSES = 1024
 MAX_TENSORS = 65_536
 MAX_ELEMENTS = 1 << 48
 """Maximum number of elements in a tensor, enough for a sparse matrix with 2**24 rows and columns."""
@@ -267,6 +270,10 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _find_budget_problems(genesis)
     yield from _find_round_problems(genesis)
     yield from _find_config_problems("model", genesis.model)
+    yield from check_range("size of model_files", len(genesis.model_files), 0, MAX_PACKED_FILES_BYTES)
+    yield from check_range("number of reference losses", len(genesis.reference_losses), 0, MAX_REFERENCE_LOSSES)
+    if not all(map(math.isfinite, genesis.reference_losses)):
+        yield "the reference losses must be finite"
     yield from _find_config_problems("train", genesis.train)
     yield from _find_config_problems("outer", genesis.outer)
     yield from check_range("number of tensors", len(genesis.tensors), 1, MAX_TENSORS)

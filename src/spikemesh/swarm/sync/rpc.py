@@ -19,6 +19,7 @@ from spikemesh.swarm.codec import (
     decode_message,
     encode_message,
 )
+from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import FLOOR_BYTES_PER_S
@@ -39,6 +40,9 @@ concurrently, so `Transfers` times them together.
 MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
 """The largest piece of a blob that one reply may carry, plus room for the rest of the message."""
 MAX_INLINE_DECODE_BYTES = 64 * 1024
+
+GENESIS_TIMEOUT_S = REQUEST_TIMEOUT_S + MAX_GENESIS_BYTES / FLOOR_BYTES_PER_S
+"""A new node cannot know the size of the genesis. The transport still notices within seconds that a peer is gone."""
 
 MAX_TRANSFER_S = 1800.0
 """No request for a blob lasts longer. A peer could otherwise withhold one forever, while it answers the others."""
@@ -133,5 +137,5 @@ async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id
 
     The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
     """
-    reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply)
+    reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply, GENESIS_TIMEOUT_S)
     return decode_downloaded_genesis(reply.data, expected_run_id)

@@ -70,6 +70,15 @@ def peak_rss_bytes() -> int:
     return peak if sys.platform == "darwin" else peak * 1024  # macOS reports bytes, other systems KiB.
 
 
+def measure_rss_bytes(pid: int) -> int:
+    """Return the resident memory of another process, or 0 if it has ended."""
+    import psutil
+
+    with contextlib.suppress(psutil.Error):
+        return int(psutil.Process(pid).memory_info().rss)
+    return 0
+
+
 def total_memory_bytes() -> int:
     """Return the size of the machine's main memory."""
     import psutil

@@ -29,8 +29,7 @@ from spikemesh.errors import (
     advise_upgrade,
     missing_packages,
 )
-from spikemesh.swarm.codec import GenesisReply, GetGenesis, decode_downloaded_genesis
-from spikemesh.swarm.sync.rpc import call_peer
+from spikemesh.swarm.sync.rpc import fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
     from spikemesh.swarm.transport.p2p import P2PTransport
     from spikemesh.swarm.transport.relays import Relays
 
-PROBE_TIMEOUT_S = 8.0
 RELAY_TIMEOUT_S = 8.0
 """The time to wait for the relay.
 
@@ -224,8 +222,7 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
 async def _probe_peer(transport: Transport, peer: PeerAddress, run_id: bytes, relays: Relays) -> Finding:
     name = f"peer {peer.id.hex()[:8]}"
     try:
-        reply = await call_peer(transport, peer, GetGenesis(run_id=run_id), GenesisReply, PROBE_TIMEOUT_S)
-        decode_downloaded_genesis(reply.data, run_id)
+        await fetch_genesis(transport, peer, run_id)
     except PeerRefused as error:
         return ok(name, "is reachable and has the run") if error.reason == "starting" else note(name, str(error))
     except (OtherProtocol, UnsupportedFormat):

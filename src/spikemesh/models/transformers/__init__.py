@@ -1,0 +1,11 @@
+"""The causal language models of Hugging Face transformers, as a family. Decision 082 explains the design.
+
+    source        reads a model from the Hub or from a folder, for `init` and `plan`
+    files         says which files a run passes to its nodes, and what they may contain
+    family        the `Family`
+    architecture  builds, measures and loads the module. Only this imports torch.
+    tokenizer     the tokenizer and the chat template
+    sandbox       the subprocess in which libraries interpret untrusted files
+
+Whoever has published the model or created the run may be hostile, so every node checks the files itself.
+"""

@@ -1,0 +1,160 @@
+"""Build, measure and load the library's modules. A node builds a config only after `try_config` has in the sandbox."""
+
+from __future__ import annotations
+
+import json
+import threading
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+import transformers
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch._subclasses.fake_tensor import FakeTensorMode
+from transformers.integrations import hub_kernels
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+from spikemesh.errors import InvalidData, ModelMismatch
+from spikemesh.lm.train.modules import Forward, count_saved_bytes
+from spikemesh.models.transformers.files import CHAT_TEMPLATE, TOKENIZER, TOKENIZER_CONFIG, Architecture, SpecialTokens
+
+MAX_BUFFER_BYTES = 256 << 20
+TRIAL_TOKENS = 64
+TYPICAL_ACTIVATIONS = 64
+"""The values that a layer is assumed to save per token, as a multiple of its width, if they cannot be counted."""
+
+_LIBRARY_LOCK = threading.Lock()
+"""While transformers builds a module, it replaces functions of torch for all threads."""
+
+
+def _refuse_kernel(*arguments: Any, **options: Any) -> NoReturn:
+    raise FileNotFoundError("spikemesh loads no kernels from the Hub")
+
+
+def build_module(config: str) -> Any:
+    """Return a module with random float32 weights."""
+    # RWKV and some versions of Mamba fetch kernels unasked, even with USE_HUB_KERNELS=0. They fall back to torch.
+    hub_kernels.get_kernel = _refuse_kernel
+    with _LIBRARY_LOCK:
+        parsed = transformers.AutoConfig.for_model(**json.loads(config))
+        auto_class: Any = transformers.AutoModelForCausalLM
+        return auto_class.from_config(parsed, dtype=torch.float32, trust_remote_code=False)
+
+
+def make_forward(module: Any, *, checkpointing: bool = False) -> Forward:
+    # Newer versions of the library have renamed these methods.
+    name = "activation_checkpointing" if hasattr(module, "is_activation_checkpointing") else "gradient_checkpointing"
+    if checkpointing != getattr(module, f"is_{name}"):
+        getattr(module, f"{name}_enable" if checkpointing else f"{name}_disable")()
+    return lambda tokens, state: (module(input_ids=tokens, use_cache=False, return_dict=True).logits, None)
+
+
+def load_pretrained(config: str, paths: list[Path]) -> Any:
+    """Return the module with the weights in these safetensors files. The library renames and ties them."""
+    fresh = build_module(config)
+    buffers = dict(fresh.named_buffers())
+    fresh.to("meta")  # This frees its weights.
+    try:
+        state = {name: values for path in paths for name, values in load_file(path).items()}
+        with _LIBRARY_LOCK:  # Given a folder, the library would also read files that nobody has checked.
+            module, report = type(fresh).from_pretrained(
+                None, config=fresh.config, state_dict=state, dtype=torch.float32, output_loading_info=True
+            )
+    except (OSError, RuntimeError, ValueError, SafetensorError) as error:
+        raise ModelMismatch(f"the model's weights are damaged, or do not fit its config: {error!s:.200}") from error
+    if report["missing_keys"]:
+        raise ModelMismatch(f"the model's files lack the weights {', '.join(sorted(report['missing_keys'])):.200}.")
+    for name, values in module.named_buffers():
+        if not torch.allclose(values.float(), buffers[name].float(), rtol=0.01):  # The file may have had bfloat16.
+            hint = "`spikemesh.attach` can train it, because each worker then loads the model itself."
+            raise ModelMismatch(f"the model has the trained buffer {name}, but nodes share only parameters.", hint=hint)
+    return module
+
+
+# --- These functions run in the sandbox.
+
+
+def convert_tokenizer(folder: str) -> dict[str, bytes]:
+    """Return the files of the tokenizer that `AutoTokenizer` builds, which often differs from `tokenizer.json`."""
+    tokenizer: Any = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    tokenizer.backend_tokenizer.no_truncation()
+    tokenizer.backend_tokenizer.no_padding()
+    special_tokens = {name: getattr(tokenizer, name) for name in SpecialTokens.__struct_fields__}
+    files = {TOKENIZER: tokenizer.backend_tokenizer.to_str(), TOKENIZER_CONFIG: json.dumps(special_tokens)}
+    if tokenizer.chat_template:
+        files[CHAT_TEMPLATE] = tokenizer.get_chat_template()
+    return {name: text.encode() for name, text in files.items()}
+
+
+def try_config(config: str) -> tuple[Architecture, Architecture]:
+    """Describe a model, and the same one with only its first layers. This allocates no tensors."""
+    values = json.loads(config)
+    if values.get("model_type") not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+        name = f"{values.get('model_type')!r:.60}"
+        raise InvalidData(f"{name} is no causal language model of transformers {transformers.__version__}.")
+    _check_attributes(values)
+    full, parsed = _describe(config)
+
+    # A hybrid model keeps one layer of each type.
+    layer_types = list(getattr(parsed, "layer_types", None) or [])
+    num_layers = min(full.num_layers, max([2, *(layer_types.index(kind) + 1 for kind in layer_types)]))
+    for key, value in values.items():
+        if isinstance(value, list) and len(value) == full.num_layers:
+            values[key] = value[:num_layers]
+    values[parsed.attribute_map.get("num_hidden_layers", "num_hidden_layers")] = num_layers
+    try:
+        small, _ = _describe(json.dumps(values))
+    except Exception:  # noqa: BLE001 (Some configs count their layers in other ways.)
+        small = full
+    small.token_bytes, small.pair_bytes = _count_activations(small)
+    return full, small
+
+
+def _check_attributes(values: dict[str, Any]) -> None:
+    """The library makes each key an attribute. With `attribute_map`, any key could then stand for a refused one."""
+    base = transformers.PreTrainedConfig
+    for key in values.keys() & set(dir(base)) - base().to_dict().keys():
+        if not isinstance(getattr(base, key), property):
+            raise InvalidData(f"it sets {key!r}, which is a part of the library and not an option.")
+    for value in values.values():
+        if isinstance(value, dict):
+            _check_attributes(value)
+
+
+def _describe(config: str) -> tuple[Architecture, Any]:
+    with torch.device("meta"):
+        module = build_module(config)
+    buffer_bytes = sum(values.nbytes for values in module.buffers())
+    if buffer_bytes > MAX_BUFFER_BYTES:
+        raise InvalidData(f"its buffers have {buffer_bytes:,} bytes, more than {MAX_BUFFER_BYTES:,}.")
+    parsed = module.config
+    architecture = Architecture(
+        config=config,
+        shapes={name: tuple(values.shape) for name, values in module.named_parameters()},
+        vocab_size=int(parsed.vocab_size),
+        width=max(1, int(parsed.hidden_size)),
+        num_layers=max(1, int(parsed.num_hidden_layers)),
+        context_length=max(0, int(getattr(parsed, "max_position_embeddings", 0) or 0)),
+        buffer_bytes=buffer_bytes,
+        has_checkpointing=module.supports_gradient_checkpointing,
+    )
+    return architecture, parsed
+
+
+def _count_activations(model: Architecture) -> tuple[float, float]:
+    """Return `token_bytes` and `pair_bytes`, from passes of two lengths over tensors that have no data."""
+    try:
+        with torch.device("meta"):
+            module = build_module(model.config).train()
+        with FakeTensorMode(allow_non_fake_inputs=True):
+            for layer in module.modules():
+                for name, values in [*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)]:
+                    fake = torch.empty(values.shape, dtype=values.dtype, device="cpu")
+                    setattr(layer, name, torch.nn.Parameter(fake, values.requires_grad))
+            lengths = (TRIAL_TOKENS, 2 * TRIAL_TOKENS)
+            short, long = (count_saved_bytes(module, make_forward(module), n) / n / model.num_layers for n in lengths)
+    except Exception:  # noqa: BLE001 (Some models, such as mixtures of experts, need the values of their tensors.)
+        return 4 * TYPICAL_ACTIVATIONS * model.width, 0.0
+    pair_bytes = max(0.0, long - short) / TRIAL_TOKENS
+    return max(0.0, long - 2 * TRIAL_TOKENS * pair_bytes), pair_bytes

@@ -1,0 +1,168 @@
+"""A causal language model of transformers as a `Family`. Its shapes and its memory need no torch in this process."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
+
+import msgspec
+
+from spikemesh.errors import InvalidData, ModelMismatch, require_extras
+from spikemesh.lm.family import LOSS_BYTES_PER_LOGIT, Family, load_module
+from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.models.transformers.files import (
+    CHAT_TEMPLATE,
+    CONFIG,
+    FILE_NAMES,
+    GENERATION_CONFIG,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    Architecture,
+    GenerationOptions,
+    SpecialTokens,
+    read_settings,
+)
+from spikemesh.models.transformers.sandbox import Sandbox
+from spikemesh.models.transformers.tokenizer import ModelTokenizer
+from spikemesh.utils.config import BaseConfig
+from spikemesh.utils.coordinates import TensorSpec, Vector
+from spikemesh.utils.files.capacity import require_memory
+
+if TYPE_CHECKING:
+    from spikemesh.lm.data import TokenizedText
+    from spikemesh.lm.train.modules import Forward
+
+TRIALS = Sandbox("spikemesh.models.transformers.architecture", max_s=600, max_bytes=2 * 10**9)
+"""Its limits include importing torch, which can take minutes on a new installation."""
+TRIALS_LOCK = threading.RLock()
+
+
+class TransformersConfig(BaseConfig, frozen=True, kw_only=True):
+    """The `[model]` section. The architecture's own options are in its `config.json`."""
+
+    pretrained: Annotated[bool, msgspec.Meta(description="If false, the run starts from random weights.")] = True
+
+
+@lru_cache(4)
+def _try_config(config: str) -> tuple[Architecture, Architecture]:
+    reply = TRIALS.call(CONFIG, "try_config", config)
+    return msgspec.convert(reply, tuple[Architecture, Architecture])
+
+
+class TransformersFamily(Family):
+    """One of the library's built-in architectures. The constructor raises `InvalidData` for a hostile config.
+
+    Attributes:
+        fetch_weights: Returns the paths of the pretrained safetensors. Only the creator of a run has them.
+    """
+
+    name = "transformers"
+    Config = TransformersConfig
+    has_checkpointing = True
+    # These suit pretrained weights. Decision 082 explains them.
+    defaults: ClassVar[Mapping[str, object]] = {
+        "train.learning_rate": 2e-5,
+        "train.min_lr_ratio": 0.1,
+        "train.warmup_steps": 10,
+        "train.batch_size": 4,
+        "train.seq_len": 512,
+        "train.inner_steps": 50,
+        "train.budget_tokens": 10_000_000,
+    }
+
+    def __init__(self, config: TransformersConfig, files: Mapping[str, bytes] = {}) -> None:
+        require_extras("train", "hf", what="a model of Hugging Face transformers")
+        super().__init__(config, files)
+        if not {CONFIG, TOKENIZER} <= files.keys() <= set(FILE_NAMES):
+            hint = "Create the run from a folder or from the Hub (--model hf:OWNER/NAME)."
+            raise InvalidData("the model lacks its config or its tokenizer, or has unknown files.", hint=hint)
+        self.fetch_weights: Callable[[], list[Path]] = list
+        self._generation = read_settings(files, GENERATION_CONFIG, GenerationOptions)
+        settings = read_settings(files, CONFIG, dict[str, Any])
+        with TRIALS_LOCK:
+            try:
+                self.architecture, self._shrunken = _try_config(json.dumps(settings))
+            finally:
+                TRIALS.stop()
+
+    def build(self) -> Any:
+        from spikemesh.models.transformers.architecture import build_module
+
+        return build_module(self.architecture.config)
+
+    @cached_property
+    def tokenizer(self) -> ModelTokenizer:
+        return ModelTokenizer(self.files, self.vocab_size)
+
+    @property
+    def chat_template(self) -> ChatTemplate | None:
+        tokenizer = self.tokenizer  # Workers and `init` ask early, and so learn early that it is hostile.
+        return tokenizer.render_chat if CHAT_TEMPLATE in self.files else None
+
+    @property
+    def vocab_size(self) -> int:
+        return self.architecture.vocab_size
+
+    @cached_property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        shapes = sorted(self.architecture.shapes.items())
+        return tuple(TensorSpec(name, shape, math.prod(shape), masked=False) for name, shape in shapes)
+
+    def iter_initial_tensors(self, text: TokenizedText, *, seq_len: int, seed: int) -> Iterator[tuple[str, Any]]:
+        from spikemesh.models.transformers.architecture import load_pretrained
+
+        if not self.config.pretrained:
+            return super().iter_initial_tensors(text, seq_len=seq_len, seed=seed)
+        module = load_pretrained(self.architecture.config, self.fetch_weights())
+        return ((name, values.detach().contiguous().numpy()) for name, values in module.named_parameters())
+
+    def shrink(self) -> Self:
+        small = type(self)(self.config, self.files)
+        small.architecture = self._shrunken
+        # It has the full width, and nodes that do not train run it without having made a plan.
+        pass_bytes = small.estimate_pass_bytes(TrainConfig(seq_len=16), DevicePlan(micro_batch=8))
+        require_memory(8 * small.num_parameters + pass_bytes, "checking this model")
+        return small
+
+    def prepare(self, module: Any, plan: DevicePlan) -> Forward:
+        from spikemesh.models.transformers.architecture import make_forward
+
+        return make_forward(module, checkpointing=plan.checkpointing and self.architecture.has_checkpointing)
+
+    def check_seq_len(self, seq_len: int) -> None:
+        limit = self.architecture.context_length
+        if 0 < limit < seq_len:
+            raise ModelMismatch(f"train.seq_len is {seq_len}, but this model reads at most {limit} tokens at once.")
+
+    def estimate_pass_bytes(self, train: TrainConfig, plan: DevicePlan) -> int:
+        self.check_seq_len(train.seq_len)
+        model = self.architecture
+        layer_bytes = self._shrunken.token_bytes + self._shrunken.pair_bytes * train.seq_len
+        kept_bytes = 4 * model.width if plan.checkpointing and model.has_checkpointing else layer_bytes
+        # The backward pass works on one further layer's worth of values.
+        token_bytes = model.num_layers * kept_bytes + layer_bytes + LOSS_BYTES_PER_LOGIT * model.vocab_size
+        half_copy_bytes = 0 if plan.precision == "fp32" else 2 * self.num_parameters
+        return model.buffer_bytes + half_copy_bytes + round(plan.micro_batch * train.seq_len * token_bytes)
+
+    def export(self, theta: Vector, out: Path) -> None:
+        """Write a folder for `from_pretrained`. It has only those settings of the run that this node has checked."""
+        tokens = msgspec.to_builtins(read_settings(self.files, TOKENIZER_CONFIG, SpecialTokens))
+        tokenizer_config = {
+            "tokenizer_class": "PreTrainedTokenizerFast",  # Other classes would replace parts of the tokenizer.
+            "model_input_names": ["input_ids", "attention_mask"],
+            **tokens,
+        }
+        if self.chat_template is not None:
+            (out / CHAT_TEMPLATE).write_bytes(self.files[CHAT_TEMPLATE])
+        require_memory(4 * self.num_parameters, "this model")
+        module: Any = load_module(self, theta)
+        module.save_pretrained(out)
+        (out / TOKENIZER).write_bytes(self.files[TOKENIZER])
+        (out / TOKENIZER_CONFIG).write_bytes(msgspec.json.encode(tokenizer_config))
+        (out / GENERATION_CONFIG).write_bytes(msgspec.json.encode(self._generation))

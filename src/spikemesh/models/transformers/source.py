@@ -1,0 +1,122 @@
+"""Read the model that a user has named: `hf:OWNER/NAME`, or a folder. Only `init` and `plan` contact the Hub for it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+
+from spikemesh.errors import InvalidData, ModelMismatch, require_extras
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.lm.registry import MAX_FILES_BYTES, NAME_PATTERN
+from spikemesh.models.transformers.family import TRIALS, TRIALS_LOCK, TransformersFamily
+from spikemesh.models.transformers.files import (
+    CHAT_TEMPLATE,
+    CONFIG,
+    FILE_NAMES,
+    GENERATION_CONFIG,
+    TOKENIZER,
+    GenerationOptions,
+    read_settings,
+)
+from spikemesh.models.transformers.sandbox import describe_error
+from spikemesh.utils.files.os_errors import os_errors
+
+HUB_PREFIX = "hf:"
+WEIGHTS = "model.safetensors"
+WEIGHTS_INDEX = "model.safetensors.index.json"
+ADAPTER_CONFIG = "adapter_config.json"
+SOURCE_FILES = [*FILE_NAMES, "special_tokens_map.json", ADAPTER_CONFIG]
+
+
+class _WeightsIndex(msgspec.Struct):
+    weight_map: dict[str, str]
+
+
+def is_transformers_model(location: str) -> bool:
+    if NAME_PATTERN.fullmatch(location):  # An installed family may have the same name as the folder with its source.
+        return Path(location, CONFIG).is_file() or Path(location, ADAPTER_CONFIG).is_file()
+    return location.startswith(HUB_PREFIX) or Path(location).is_dir()
+
+
+def load_model_preset(location: str, preset: str | Path | None, overrides: Mapping[str, object]) -> Preset:
+    """Return the model at `location`, with defaults that suit it. Its weights are downloaded on first use."""
+    require_extras("train", "hf", what="a model of Hugging Face transformers")
+    folder = _fetch(location, SOURCE_FILES)
+    files = _read_files(folder, SOURCE_FILES)
+    if ADAPTER_CONFIG in files:
+        hint = "Train it with `spikemesh.attach`, or merge it into its base model first."
+        raise ModelMismatch(f"{location} is an adapter, such as LoRA, and not a whole model.", hint=hint)
+    for name in (CONFIG, TOKENIZER):
+        if name not in files:
+            hint = "Save the model and its tokenizer with `save_pretrained`. To continue a run, use --from."
+            raise ModelMismatch(f"{location} has no {name}.", hint=hint)
+    files = _convert_files(files)
+
+    family, train, _ = load_preset(preset, overrides, TransformersFamily, files)
+    assert isinstance(family, TransformersFamily)
+    model = family.architecture
+    defaults: dict[str, object] = {"train.seq_len": min(train.seq_len, model.context_length or train.seq_len)}
+    if not family.config.pretrained:
+        defaults["train.learning_rate"] = min(0.002, 0.5 / model.width)  # GPT-2 has 768 channels, and used 0.0006.
+        defaults["train.warmup_steps"] = 100
+        defaults["train.batch_size"] = 16
+        defaults["train.budget_tokens"] = 20 * family.num_parameters  # Hoffmann et al. 2022
+    _, train, outer = load_preset(preset, overrides, TransformersFamily, files, defaults=defaults)
+    family.check_seq_len(train.seq_len)
+    family.fetch_weights = partial(_fetch_weights, location, folder.name)  # The Hub's cache names it by its commit.
+    return Preset(family, train, outer)
+
+
+def _fetch(location: str, names: list[str], commit: str | None = None) -> Path:
+    """Return a folder with those of the named files that the model has."""
+    if not location.startswith(HUB_PREFIX):
+        return Path(location)
+    from huggingface_hub import snapshot_download
+
+    try:
+        return Path(snapshot_download(location.removeprefix(HUB_PREFIX), revision=commit, allow_patterns=names))
+    except Exception as error:  # The library passes on the errors of its HTTP client.
+        hint = "Check its name and your connection. A gated model needs a login (hf auth login)."
+        raise ModelMismatch(f"cannot download {location}: {describe_error(error)}", hint=hint) from error
+
+
+def _read_files(folder: Path, names: list[str]) -> dict[str, bytes]:
+    with os_errors("reading", folder):
+        paths = [folder / name for name in names if (folder / name).is_file()]
+        if sum(path.stat().st_size for path in paths) > MAX_FILES_BYTES:
+            raise InvalidData(f"the model's config and tokenizer have more than {MAX_FILES_BYTES:,} bytes.")
+        return {path.name: path.read_bytes() for path in paths}
+
+
+def _convert_files(files: dict[str, bytes]) -> dict[str, bytes]:
+    """Return the files for the genesis. The library sees only filtered copies of the settings."""
+    for name in files.keys() - {TOKENIZER, CHAT_TEMPLATE}:
+        files[name] = json.dumps(read_settings(files, name, dict[str, Any])).encode()
+    generation = read_settings(files, GENERATION_CONFIG if GENERATION_CONFIG in files else CONFIG, GenerationOptions)
+    with TemporaryDirectory() as folder, TRIALS_LOCK:
+        for name, data in files.items():
+            Path(folder, name).write_bytes(data)
+        tokenizer_files = TRIALS.call("config or tokenizer", "convert_tokenizer", folder)
+    return {CONFIG: files[CONFIG], GENERATION_CONFIG: msgspec.json.encode(generation), **tokenizer_files}
+
+
+def _fetch_weights(location: str, commit: str) -> list[Path]:
+    folder = _fetch(location, [WEIGHTS, WEIGHTS_INDEX], commit)
+    if (folder / WEIGHTS).is_file():
+        return [folder / WEIGHTS]
+    index = _read_files(folder, [WEIGHTS_INDEX])
+    if not index:
+        hint = "Convert its weights, or start from random ones (--set model.pretrained=false)."
+        raise ModelMismatch(f"{location} has no {WEIGHTS}, and other formats can contain code.", hint=hint)
+    names = sorted(set(read_settings(index, WEIGHTS_INDEX, _WeightsIndex).weight_map.values()))
+    if not names or not all(re.fullmatch(r"[\w.-]+\.safetensors", name) for name in names):
+        raise InvalidData(f"the model's {WEIGHTS_INDEX} must name safetensors files in its own folder.")
+    _fetch(location, names, commit)
+    return [folder / name for name in names]
