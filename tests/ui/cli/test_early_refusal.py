@@ -29,6 +29,7 @@ REAL_WORK = (
     "spikemesh.lm.data.sources.list_local_files",
     "spikemesh.lm.data.sources.list_standard_library",
     "spikemesh.models.spiking.model.ModelWeights.from_flat",
+    "spikemesh.models.loading.SavedModel.load_on_cpu",
     "spikemesh.ui.dashboard.report._sample_current_model",
     "spikemesh.diloco.attached.node.describe_model",
     "spikemesh.run.admin.commands._send",
