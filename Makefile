@@ -55,8 +55,9 @@ else
 endif
 
 # Builds build/installer from the wheels in dist/, for you to serve at URL, and prints the volunteers' commands.
+# ARGS='--package FOLDER' includes your own model family, and ARGS='--extra hf' the library transformers.
 installer: install
-	$(BIN)/python installer/build.py '$(URL)'
+	$(BIN)/python installer/build.py '$(URL)' $(ARGS)
 
 # Builds the documentation site in build/site. Broken links and other warnings are errors.
 docs: develop

@@ -26,5 +26,5 @@ set "UV_PYTHON_INSTALL_DIR=%folder%\python"
 set "UV_CACHE_DIR=%folder%\cache"
 set "UV_MANAGED_PYTHON=1"
 set "UV_NO_CONFIG=1"
-.\uv.exe run --isolated --no-project --python %python% install.py %url% "%wheel%" %*
+.\uv.exe run --isolated --no-project --python %python% install.py %url% "%wheel%" @ADDITIONS@ %*
 exit /b %errorlevel%

@@ -29,7 +29,7 @@ main() {
 
   # uv downloads its own Python, and keeps everything in this folder.
   export UV_PYTHON_INSTALL_DIR="$folder/python" UV_CACHE_DIR="$folder/cache" UV_MANAGED_PYTHON=1 UV_NO_CONFIG=1
-  ./uv run --isolated --no-project --python "$python" install.py "$url" "$wheel" "$@"
+  ./uv run --isolated --no-project --python "$python" install.py "$url" "$wheel" @ADDITIONS@ "$@"
 }
 
 # The braces come last, so that an incomplete download does nothing.

@@ -62,6 +62,8 @@ def check_spikemesh_call(arguments: list[str]) -> Iterator[str]:
     for flag in (word.partition("=")[0] for word in arguments if re.match(r"--?[a-z]", word)):
         if flag not in get_flags()[subcommand]:
             yield f"{subcommand} has no flag {flag}"
+    if "--model" in arguments:  # It has other keys. The test of its guide runs the command.
+        return
     if assignments := [value for flag, value in pairwise(arguments) if flag == "--set"]:
         preset = dict(pairwise(arguments)).get("--preset", DEFAULT_PRESET)
         try:

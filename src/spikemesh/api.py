@@ -156,6 +156,7 @@ def join(
     *,
     data: str | Path | None = None,
     column: str | None = None,
+    model: str | Path | None = None,
     seed: int | None = None,
     train: bool | None = None,
     threads: int | None = None,
@@ -191,6 +192,7 @@ def join(
         data: Your own dataset to train on, in any form that `create` takes. The default is the run's dataset. A run
             that was created from local files has none.
         column: The column of a table in `data` that holds the text or the chat turns. The default is `"text"`.
+        model: The Python file of the run's `Family`, if that is not installed. Its path is remembered.
         seed: The random seed for the order of the training data. By default, it follows from the run and the node's
             key, so that workers with the same dataset read different batches.
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
@@ -232,6 +234,7 @@ def join(
         >>> with spikemesh.join(ticket, "runs/theirs") as run:  # doctest: +SKIP
         ...     run.wait()
     """
+    from spikemesh.lm.reference import make_file_check
     from spikemesh.lm.worker import prepare_training
     from spikemesh.run.join import prepare_join
     from spikemesh.utils.system.memory import keep_freed_memory
@@ -253,9 +256,9 @@ def join(
     }
     options = {name: value for name, value in arguments.items() if value is not None} | dict(options)
     prepare = partial(prepare_training, is_data_explicit="data" in options)
-    plan = prepare_join(
-        run.path if isinstance(run, Run) else run, _to_path(folder), options, prepare, model=LANGUAGE_MODEL
-    )
+    check_run = None if model is None else make_file_check(Path(model))
+    target = run.path if isinstance(run, Run) else run
+    plan = prepare_join(target, _to_path(folder), options, prepare, model=LANGUAGE_MODEL, check_run=check_run)
     if plan.training is not None:
         keep_freed_memory()
     node = NodeThread(plan, on_event)

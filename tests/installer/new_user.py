@@ -5,6 +5,8 @@
 This is for Linux on x86-64, and `.ci/smoke` runs it. The user has neither Python nor a compiler, and a home folder with
 a space and non-ASCII letters. All of the user's downloads come from loopback. The organizer uses the spikemesh that
 runs this script, and pip must find torch for the CPU. `tests/windows` does the same under Wine.
+
+The installer includes `examples/spiking_transformer`, which three guests then train in a public run.
 """
 
 from __future__ import annotations
@@ -16,29 +18,34 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from uv import find_uv_bin
 
+import spikemesh
 from installer.build import choose_wheels
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import get_public_ticket
 from spikemesh.utils.system.install import format_install_commands
 from tests.hang import HANG_S, wait_until
 from tests.installer.host import ROOT, Host, serve
 
+EXAMPLE = ROOT / "examples" / "spiking_transformer"
+NUM_GUESTS = 3
 PROGRAMS = "sh", "curl", "uname", "mkdir", "tar", "gzip"
 JOIN_OPTIONS = "--bind 127.0.0.1:0"
 """The only option that a real user would not pass."""
 
 
-def publish(host: Host, wheel: Path) -> str:
+def publish(host: Host, wheel: Path, *arguments: str | Path) -> str:
     """Build the organizer's folder for one wheel, and return its URL."""
     url = f"{host.url}/organizer"
     with tempfile.TemporaryDirectory() as wheels:
         shutil.copy(wheel, wheels)
-        options = ["--wheels", wheels, "--output", host.folder / "organizer"]
+        options = ["--wheels", wheels, "--output", host.folder / "organizer", *arguments]
         subprocess.run([sys.executable, ROOT / "installer/build.py", url, *options], check=True)
     return url
 
@@ -52,7 +59,8 @@ def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pi
         subprocess.run([*download, "torch"], check=True)
         resolve = [find_uv_bin(), "pip", "compile", "-", "--quiet", "--no-header", "--no-annotate", *constraints]
         resolve += ["--python-version", python, "--python-platform", uv_platform, "--find-links", folder]
-        lines = subprocess.check_output(resolve, input=f"{wheel.absolute()}[all]", text=True).splitlines()
+        packages = [f"{wheel.absolute()}[all]", *map(str, host.folder.glob("organizer/*-none-any.whl"))]
+        lines = subprocess.check_output(resolve, input="\n".join(packages), text=True).splitlines()
         pins = [line for line in lines if "==" in line and not line.startswith("torch==")]
         assert not any(pin.startswith("triton==") for pin in pins), "pip has found torch for CUDA instead of the CPU"
         subprocess.run([*download, *pins], check=True)
@@ -73,12 +81,13 @@ def offer_linux_downloads(host: Host, wheel: Path, python: str) -> None:
 
 
 @contextmanager
-def run_organizer(path: Path) -> Iterator[RunFolder]:
+def run_organizer(path: Path, options: Sequence[str | Path] = ("--preset", "tiny")) -> Iterator[RunFolder]:
     """Create a run, and keep its founder running. It does not train, so every update is the new user's."""
-    spikemesh = [sys.executable, "-m", "spikemesh"]
+    program = [sys.executable, "-m", "spikemesh"]
     variables = os.environ | {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_ADMIN_KEYS": f"{path}-keys"}
-    subprocess.run([*spikemesh, "init", path, "--preset", "tiny"], env=variables, check=True)
-    command = [*spikemesh, "join", path, "--no-train", "--exit-on-eof", "--quiet", *JOIN_OPTIONS.split()]
+    variables["SPIKEMESH_FAMILIES"] = f"{path}-families"
+    subprocess.run([*program, "init", path, *options], env=variables, check=True)
+    command = [*program, "join", path, "--no-train", "--exit-on-eof", "--quiet", *JOIN_OPTIONS.split()]
     folder = RunFolder(path)
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE):
         wait_until(folder.ticket_path.exists, lambda: "the organizer's ticket")
@@ -94,6 +103,57 @@ def wait_for_update(organizer: RunFolder, terminal: subprocess.Popen[bytes]) -> 
     wait_until(has_update, lambda: "the new user's update")
 
 
+@contextmanager
+def open_terminal(typed: str, variables: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    command = ["/bin/bash", "-c", typed]
+    home = variables["HOME"]
+    terminal = subprocess.Popen(command, cwd=home, env=variables, stdin=subprocess.DEVNULL, start_new_session=True)
+    try:
+        yield terminal
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(terminal.pid, signal.SIGTERM)
+        terminal.wait(HANG_S)
+
+
+def train_example(work: Path, variables: dict[str, str]) -> None:
+    """Let guests train the example. They share the user's installation, but each has an empty home folder."""
+    options = ["--public", "--model", EXAMPLE / "spiking_transformer.py", "--tokens", "1B", "--set", "outer.round_s=10"]
+    variables = variables | {"PATH": f"{variables['HOME']}/.local/bin", "OMP_NUM_THREADS": "1"}
+    with run_organizer(work / "public", options) as organizer, ExitStack() as stack:
+        typed = f"spikemesh join {get_public_ticket(organizer)} {JOIN_OPTIONS}"
+        terminals = []
+        for index in range(NUM_GUESTS):
+            home = work / f"guest-{index}"
+            home.mkdir()
+            terminals.append(stack.enter_context(open_terminal(typed, variables | {"HOME": str(home)})))
+        run = spikemesh.open(organizer.path)
+
+        def check_terminals() -> None:
+            assert all(terminal.poll() is None for terminal in terminals), "a guest's command has ended"
+            time.sleep(1)  # Leave the CPU to the guests.
+
+        def have_all_trained() -> bool:
+            guests = [member for member in run.members().members if member.role == "guest" and member.num_updates]
+            return len(guests) == NUM_GUESTS and bool(run.validation_curve())
+
+        def have_all_finished() -> bool:
+            last = run.validation_curve()[-1]
+            folders = [organizer, *map(RunFolder, work.glob("guest-*/.local/share/spikemesh/nodes/*"))]
+            digests = [statistics.digest for folder in folders if (statistics := folder.read_statistics())]
+            return last.num_tokens >= budget and digests == [last.digest] * (1 + NUM_GUESTS)
+
+        # Only now does the run get its real budget, which a fast guest could otherwise have spent alone.
+        wait_until(have_all_trained, run.members, check_terminals)
+        budget = run.statistics().num_tokens + 100_000
+        os.environ["SPIKEMESH_ADMIN_KEYS"] = f"{organizer.path}-keys"
+        run.set_budget(budget)
+        wait_until(have_all_finished, run.statistics, check_terminals)
+        first, *_, last = (point.bits_per_byte for point in run.validation_curve())
+    assert last < first, (first, last)
+    print(f"The guests have the same digest, and took the loss from {first:.2f} to {last:.2f} bpb.")  # noqa: T201
+
+
 def main(wheel: Path, work: Path) -> None:
     home = work / "Zoë Ω"
     programs = work / "bin"
@@ -103,7 +163,7 @@ def main(wheel: Path, work: Path) -> None:
         (programs / name).symlink_to(shutil.which(name))
 
     with serve(work / "host") as host, run_organizer(work / "run") as organizer:
-        url = publish(host, wheel)
+        url = publish(host, wheel, "--package", EXAMPLE)
         (python,) = (chosen.python for chosen in choose_wheels(host.folder / "organizer").values())
         offer_linux_downloads(host, wheel, python)
 
@@ -111,17 +171,11 @@ def main(wheel: Path, work: Path) -> None:
         typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"
         variables = {"HOME": str(home), "PATH": str(programs), "SHELL": "/bin/bash", "LANG": "C.UTF-8"}
         variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", **host.variables}
-        terminal = subprocess.Popen(
-            ["/bin/bash", "-c", typed], cwd=home, env=variables, stdin=subprocess.DEVNULL, start_new_session=True
-        )
-        try:
+        with open_terminal(typed, variables) as terminal:
             wait_for_update(organizer, terminal)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(terminal.pid, signal.SIGTERM)
-            terminal.wait(HANG_S)
-    assert not [path for path in host.requests if path.startswith("/pypi/spikemesh")]
+    assert not [path for path in host.requests if path.startswith(("/pypi/spikemesh", "/pypi/spiking"))]
     print("The two commands have led to a merged update.")  # noqa: T201
+    train_example(work, variables)
 
 
 if __name__ == "__main__":

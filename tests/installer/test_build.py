@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
 
-from installer.build import choose_wheels, write_scripts
+from installer.build import choose_wheels, pin_dependencies, write_scripts
 from spikemesh.utils.system import install
-from tests.installer.host import PINS
+from tests.installer.host import PINS, write_wheel
 
 URL = "https://example.org/run"
 
@@ -54,6 +55,44 @@ def test_script_says_that_a_system_has_no_wheel(tmp_path: Path) -> None:
     write_scripts(URL, choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-win_amd64")), tmp_path)
     result = run_script((tmp_path / "install.sh").read_text(), tmp_path)
     assert result.returncode == 1 and "no wheel for your system (Linux-x86_64), only for: Windows" in result.stderr
+
+
+def write_model_wheel(folder: Path, *requirements: str) -> Path:
+    path = write_wheel(folder, "mine", "1.0", metadata=[f"Requires-Dist: {line}" for line in requirements])
+    with zipfile.ZipFile(path, "a") as wheel:
+        wheel.writestr("mine-1.0.dist-info/entry_points.txt", "[spikemesh.families]\nmine = mine:Mine\n")
+    return path
+
+
+def test_dependencies_of_a_model_are_pinned_as_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    optional = ["Requires-Dist: axons; extra == 'fast'", "Requires-Dist: absent; extra == 'docs'"]
+    monkeypatch.syspath_prepend(write_wheel(tmp_path, "neurons", "1.5", metadata=optional))
+    monkeypatch.syspath_prepend(write_wheel(tmp_path, "axons", "2.0+cpu", metadata=["Requires-Dist: neurons[fast]"]))
+    pins = pin_dependencies([write_model_wheel(tmp_path, "Neurons[fast]>=1", "torch", "spikemesh[all]")])
+    assert pins == ["axons==2.0", "neurons==1.5"]
+
+    write_scripts(URL, {}, tmp_path, ["hf", "mine.whl#sha256=0"], pins)
+    assert (tmp_path / "constraints.txt").read_text().splitlines()[-2:] == pins
+    for name in ("install.sh", "install.cmd"):
+        assert ' "hf" "mine.whl#sha256=0" ' in (tmp_path / name).read_text()
+
+
+@pytest.mark.parametrize(
+    ("requirement", "message"), [("torch<2", "has version"), ("absent", "Install that"), ("private", "not from PyPI")]
+)
+def test_dependency_that_volunteers_cannot_get_is_refused(
+    requirement: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with zipfile.ZipFile(write_wheel(tmp_path, "private", "1.0"), "a") as wheel:
+        wheel.writestr("private-1.0.dist-info/direct_url.json", "{}")
+    monkeypatch.syspath_prepend(wheel.filename)
+    with pytest.raises(ValueError, match=message):
+        pin_dependencies([write_model_wheel(tmp_path, requirement)])
+
+
+def test_package_without_a_family_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="entry point"):
+        pin_dependencies([write_wheel(tmp_path, "mine", "1.0")])
 
 
 def test_incomplete_script_does_nothing(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from installer.build import Wheel
 from spikemesh.errors import advise_extras, read_install_command
 from spikemesh.utils.system import install
 from tests.hang import HANG_S
-from tests.installer.host import PINS, ROOT, Host, serve, write_stand_in_spikemesh
+from tests.installer.host import PINS, ROOT, Host, serve, write_stand_in_spikemesh, write_wheel
 
 pytestmark = pytest.mark.long
 
@@ -86,6 +86,23 @@ def test_installing_again_upgrades_and_repairs(volunteer: Volunteer, monkeypatch
     monkeypatch.setattr(sys, "prefix", str(environment))
     assert read_install_command() == install.format_install_commands(volunteer.host.url)["Linux"]
     assert "install.sh | sh -s hf s3 && " in advise_extras("hf", "s3")
+
+
+def test_model_comes_from_the_organizer_and_its_dependencies_are_pinned(volunteer: Volunteer) -> None:
+    host = volunteer.host
+    for name, version in (("snntorch", PINS["snntorch"]), ("snntorch", "99"), ("mine", "99")):
+        host.add_package(write_wheel(host.folder, name, version))
+    metadata = ["Requires-Dist: snntorch", "Requires-Dist: spikemesh"]
+    model = Wheel(write_wheel(host.folder, "mine", "1.0", metadata=metadata)).link
+    link = publish(host)
+    result = volunteer.install(link, "s3", model)
+    assert result.returncode == 0, result
+    assert volunteer.list_packages().items() >= {"mine": "1.0", "snntorch": PINS["snntorch"]}.items()
+
+    write_wheel(host.folder, "mine", "1.0", code="replaced")
+    assert volunteer.install(link, model).returncode == 1
+    assert volunteer.install(link).returncode == 0  # Unlike an extra, the model is not kept.
+    assert volunteer.list_packages().keys() == {"spikemesh", "torch", "s3fs"}
 
 
 def test_wrong_wheel_is_refused_and_the_old_one_keeps_working(volunteer: Volunteer) -> None:

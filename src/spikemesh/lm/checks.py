@@ -8,6 +8,7 @@ Shape letters: B is the batch size, L the sequence length and V the vocabulary's
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import lru_cache
 
 import numpy as np
@@ -19,7 +20,7 @@ from spikemesh.errors import ModelMismatch
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.family import Family
 from spikemesh.lm.reference import SEQ_LEN, losses_agree, make_reference_model, make_reference_tokens
-from spikemesh.lm.registry import explain_errors
+from spikemesh.lm.registry import BUILT_IN, DEFAULT_FAMILY, explain_errors
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.lm.train.modules import seeded
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep, next_token_nats
@@ -33,21 +34,60 @@ def check_family(family: Family, train: TrainConfig) -> None:
     if train.tbptt_sequences > 1 and not family.is_recurrent:
         raise ModelMismatch("this model has no recurrent state to carry, so train.tbptt_sequences must be 1.")
     with explain_errors(family.name):
+        if family.name != DEFAULT_FAMILY:
+            _check_lr_options(family, train)
         small = family.shrink()
         if not small.tensors:
             raise ModelMismatch("the module has no parameters to train.")
         with seeded(0):
             model = make_reference_model(small)
         tokens = torch.from_numpy(make_reference_tokens(small))
+        if family.name not in BUILT_IN:
+            _check_sizes(family, model, max(SEQ_LEN, train.seq_len))
         _check_types(model, tokens[:, :-1])
         _check_hidden_state(model, tokens)
         for is_training in (False, True):
             model.module.train(is_training)
             _check_causality(model, tokens)
         if family.is_recurrent:
-            _check_recurrence(model, tokens)
+            with explain_errors(family.name, "Each tensor of the state needs the batch as its first axis."):
+                _check_recurrence(model, tokens)
         model.backward(Batch(tokens))
         model.backward(Batch(tokens[:1, :2]))  # Micro-batches and prompts have any size.
+        if type(family).make_optimizers is not Family.make_optimizers:
+            _check_optimizers(model, train)
+
+
+def _check_lr_options(family: Family, train: TrainConfig) -> None:
+    """Refuse the options that only the spiking model's `get_param_group` reads, unless this family's does too."""
+    groups = [family.get_param_group(tensor, train) for tensor in family.tensors]
+    for name in ("lr_base_fan_in", "head_lr_mult", "depth_lr_exponent"):
+        unset = train.replace(**{name: getattr(TrainConfig(), name)})
+        if unset != train and groups == [family.get_param_group(tensor, unset) for tensor in family.tensors]:
+            raise ModelMismatch(f"train.{name} has no effect on this model.", hint="Omit it.")
+
+
+def _check_sizes(family: Family, model: DeviceModel, max_length: int) -> None:
+    if len(family.tokenizer) > family.vocab_size:
+        raise ModelMismatch(f"the tokenizer has {len(family.tokenizer)} tokens, but vocab_size is {family.vocab_size}.")
+    for length in (1, max_length):
+        hint = f"Its input was [1, {length}] (batch_first). Lengths up to {SEQ_LEN} and train.seq_len must work."
+        with explain_errors(family.name, hint), model.evaluating() as forward:
+            forward(torch.zeros(1, length, dtype=torch.int64), None)
+
+
+def _check_optimizers(model: DeviceModel, train: TrainConfig) -> None:
+    """Take a step with the gradients that the model has."""
+    hint = "`make_optimizers` must return a list of optimizers whose `step` needs no closure."
+    with explain_errors(model.family.name, hint):
+        inner = TrainingStep(model, train).optimizer
+        inner.step(train.learning_rate)
+    inner.state()  # This raises if the state cannot be saved.
+    groups = [group for optimizer in inner.optimizers for group in optimizer.param_groups]
+    counts = Counter(values for group in groups for values in group["params"])
+    for name, values in model.module.named_parameters():
+        if values.requires_grad and counts[values] != 1:
+            raise ModelMismatch(f"each parameter needs one optimizer, but {name} has {counts[values]}.")
 
 
 def _check_types(model: DeviceModel, tokens: Tensor) -> None:
@@ -79,6 +119,7 @@ def _check_hidden_state(model: DeviceModel, tokens: Tensor) -> None:
     """Check that the predictions depend on nothing that nodes do not share."""
     sequences = tokens.numpy()
     expected = model.compute_nats(sequences)
+    model.compute_nats(np.roll(sequences, 1, axis=0))  # After the same tokens, neurons would have the same state.
     if not losses_agree(model.compute_nats(sequences), expected):
         raise ModelMismatch(
             "the module gives different results for the same tokens, so nodes could not compare their losses.",
@@ -101,7 +142,7 @@ def _check_hidden_state(model: DeviceModel, tokens: Tensor) -> None:
     if not losses_agree(other.compute_nats(sequences), expected):
         raise ModelMismatch(
             "the module has random tensors besides its parameters, so each node would build another model.",
-            hint="Store them as nn.Parameter(values, requires_grad=False).",
+            hint="Draw them with generator=torch.Generator().manual_seed(0).",
         )
 
 
@@ -152,11 +193,7 @@ def _check_recurrence(model: DeviceModel, tokens: Tensor) -> None:
 
 
 def measure_step_size(family: Family, train: TrainConfig, text: TokenizedText) -> float:
-    """Try the family's own optimizers, and return the value of `TrainConfig.step_size` for them.
-
-    Raises:
-        ModelMismatch: If they fail, or if their state cannot be saved.
-    """
+    """Try the family's own optimizers, and return the value of `TrainConfig.step_size` for them."""
     sizes = []
     with explain_errors(family.name), seeded(0):
         model = DeviceModel(family, family.build(), DevicePlan(micro_batch=1))
@@ -167,5 +204,4 @@ def measure_step_size(family: Family, train: TrainConfig, text: TokenizedText) -
             before = weights[:]
             step.run(Batch(torch.from_numpy(tokens)), train.learning_rate)
             sizes.append(np.sqrt(np.mean((weights[:] - before) ** 2)))
-        step.optimizer.state()
     return float(max(sizes)) / (train.learning_rate or 1)

@@ -10,15 +10,23 @@ Shape letters: A is the number of parameters, S is `NUM_SEQUENCES` and L is `SEQ
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from spikemesh.errors import SpikemeshError, require_extras
+from spikemesh.errors import ModelMismatch, SpikemeshError, require_extras
 from spikemesh.lm.family import Family, load_module
-from spikemesh.lm.registry import explain_errors, explain_other_code
+from spikemesh.lm.registry import (
+    explain_errors,
+    explain_other_code,
+    load_family_file,
+    read_family,
+    remember_family_file,
+)
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.swarm.crdt import Genesis
@@ -101,6 +109,22 @@ def check_reference(family: Family, genesis: Genesis) -> None:
     require_extras("train", what="computing this model")
     if not losses_agree(compute_reference_losses(family), genesis.reference_losses):
         raise explain_other_code(family.name, "it computes another reference loss")
+
+
+def make_file_check(path: Path) -> Callable[[Genesis], None]:
+    """Load the file of `join --model`. Return a function that remembers it if it is a run's model, or else raises."""
+    family_class = load_family_file(path)
+
+    def check_and_remember(genesis: Genesis) -> None:
+        if family_class.name != genesis.architecture:
+            raise ModelMismatch(
+                f"a model family is named after its file, and this run does not train {family_class.name!r}.",
+                hint="Keep the name that the organizer gave the file. Without --model, `join` says if it needs one.",
+            )
+        check_reference(read_family(genesis, family_class), genesis)
+        remember_family_file(path)
+
+    return check_and_remember
 
 
 def check_device(family: Family, train: TrainConfig, plan: DevicePlan) -> None:

@@ -18,12 +18,14 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
 from traceback import extract_tb
+from typing import Annotated
 
 import msgspec
 
 from spikemesh.errors import InvalidData, ModelMismatch, SpikemeshError, advise_upgrade
 from spikemesh.lm.family import Family
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.folders import get_config_folder
@@ -40,6 +42,7 @@ FAMILIES_VARIABLE = "SPIKEMESH_FAMILIES"
 """Replaces the folder in which the paths of the user's model files are remembered."""
 
 MAX_FILES_BYTES = 64 << 20
+_Files = Annotated[dict[str, bytes], msgspec.Meta(max_length=256)]  # Millions of empty files would fill the memory.
 
 ASK_ORGANIZER = (
     "Ask the run's organizer for their installer, or for the model's file (spikemesh join --model FILE). That code "
@@ -54,10 +57,8 @@ def find_family(name: str) -> type[Family]:
         return built_in
     if not NAME_PATTERN.fullmatch(name):  # The message leaves it out, because it could be a command to paste.
         raise ModelMismatch("the model family has an invalid name.")
-    with contextlib.suppress(OSError, ValueError):
-        path = Path(os.fsdecode(_get_link(name).read_bytes()))
-        if path.is_file():
-            return load_family_file(path)
+    if path := _find_remembered_file(name):
+        return load_family_file(path)
 
     from importlib.metadata import entry_points  # This is slow to import.
 
@@ -66,6 +67,19 @@ def find_family(name: str) -> type[Family]:
             family = entry_point.load()
         return _choose_family([family], name, source=f"the entry point {name!r}")
     raise ModelMismatch(f"this machine has no code for the model family {name!r}.", hint=ASK_ORGANIZER)
+
+
+def load_chosen_family(model: str) -> type[Family]:
+    """Return the family that the user has chosen for a new run, by its name or by the path of its file."""
+    from importlib.metadata import entry_points
+
+    if not NAME_PATTERN.fullmatch(model):
+        return load_family_file(Path(model))
+    installed = [DEFAULT_FAMILY, *sorted(entry_points(group=ENTRY_POINT_GROUP).names)]
+    if model not in installed and not _find_remembered_file(model):
+        hint = f"Pass a Python file, hf:OWNER/NAME, or an installed family: {', '.join(installed)}."
+        raise ModelMismatch(f"there is no model family {model!r}.", hint=hint)
+    return find_family(model)
 
 
 def load_family_file(path: Path) -> type[Family]:
@@ -88,8 +102,12 @@ def _import_file(path: Path, name: str) -> type[Family]:
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module  # A config looks up its annotations there.
-    with explain_errors(name):
-        spec.loader.exec_module(module)
+    sys.path.append(str(path.parent))  # The file may import its neighbors, but they hide no installed package.
+    try:
+        with explain_errors(name):
+            spec.loader.exec_module(module)
+    finally:
+        sys.path.remove(str(path.parent))
     classes = [value for _, value in inspect.getmembers(module, inspect.isclass) if value.__module__ == spec.name]
     return _choose_family(classes, name, source=str(path))
 
@@ -102,6 +120,12 @@ def _choose_family(values: list[type], name: str, *, source: str) -> type[Family
             f"{source} must define one subclass of spikemesh.Family with a method `build`, but has {len(families)}."
         )
     (family,) = families
+    if not issubclass(family.Config, BaseConfig):
+        raise ModelMismatch(f"the Config of {source} must be a subclass of spikemesh.FamilyConfig.")
+    with explain_errors(name):
+        for field in msgspec.structs.fields(family.Config):
+            if not isinstance(field.default, bool | int | float | str):
+                raise ModelMismatch(f"Config.{field.name} of {source} needs a default: a bool, int, float or str.")
     family.name = name
     return family
 
@@ -117,30 +141,41 @@ def remember_family_file(path: Path) -> None:
     write_file_atomic(link, os.fsencode(path.absolute()))
 
 
+def _find_remembered_file(name: str) -> Path | None:
+    try:
+        path = Path(os.fsdecode(_get_link(name).read_bytes()))
+        return path if path.is_file() else None
+    except (OSError, ValueError):
+        return None
+
+
 def _get_link(name: str) -> Path:
     folder = Path(os.environ.get(FAMILIES_VARIABLE) or get_config_folder() / "families")
     return folder / f"path-of-{name}.txt"
 
 
 @contextlib.contextmanager
-def explain_errors(name: str) -> Iterator[None]:
+def explain_errors(name: str, hint: str = "") -> Iterator[None]:
     """Report an exception in a family's code as a `ModelMismatch`, so that it is not taken for a bug in spikemesh."""
     try:
         yield
     except SpikemeshError:
         raise
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # A training script may parse its arguments when it is imported.
         frames = extract_tb(error.__traceback__)
-        own_frames = [frame for frame in frames if Path(frame.filename).stem == name]
-        frame = (own_frames or frames)[-1]
+        own_frames = [frame for frame in frames if name in Path(frame.filename).with_suffix("").parts[-2:]]
+        frame = error if isinstance(error, SyntaxError) else (own_frames or frames)[-1]
         raise ModelMismatch(
             f"the code of the model family {name!r} has failed in line {frame.lineno} of {frame.filename}: "
-            f"{type(error).__name__}: {error!s:.500}"
+            f"{type(error).__name__}: {error!s:.500}",
+            hint=hint,
         ) from error
 
 
 def explain_other_code(name: str, difference: str) -> ModelMismatch:
     hint = f"Undo any edits to the model's code. {advise_upgrade()}" if name in BUILT_IN else ASK_ORGANIZER
+    if path := _find_remembered_file(name):  # It may belong to another run, and it hides an installed family.
+        hint = f"Without --model, that name stands for {path}. {hint}"
     return ModelMismatch(
         f"this machine's code for the model family {name!r} differs from the run's: {difference}.",
         hint=f"{hint} To train a changed model, create a new run.",
@@ -154,7 +189,7 @@ def has_family(genesis: Genesis) -> bool:
     return genesis.architecture not in (ATTACHED, "")
 
 
-def read_family(genesis: Genesis) -> Family:
+def read_family(genesis: Genesis, family_class: type[Family] | None = None) -> Family:
     """Return a run's model. Before computing anything for other nodes with it, call `reference.check_reference`.
 
     Raises:
@@ -165,7 +200,9 @@ def read_family(genesis: Genesis) -> Family:
 
     if not has_family(genesis):
         refuse_attached_model()
-    family_class = find_family(genesis.architecture)
+    family_class = family_class or find_family(genesis.architecture)
+    if family_class.name not in BUILT_IN and genesis.model.keys() - family_class.Config.__struct_fields__:
+        raise explain_other_code(family_class.name, "its Config lacks some of the run's options")
     with explain_errors(family_class.name):
         family = _make_family(family_class, family_class.Config.from_run(genesis.model), genesis.model_files)
         if family.tensors != genesis.tensors:
@@ -191,6 +228,6 @@ def unpack_files(data: bytes) -> dict[str, bytes]:
     try:
         # Files that exceed the limit are cut off, and so fail to decode.
         decompressed = lzma.LZMADecompressor(memlimit=MAX_FILES_BYTES).decompress(data, MAX_FILES_BYTES)
-        return msgspec.msgpack.decode(decompressed, type=dict[str, bytes])
+        return msgspec.msgpack.decode(decompressed, type=_Files)
     except (lzma.LZMAError, msgspec.MsgspecError, ValueError) as error:
         raise InvalidData(f"the model's files are malformed or too large: {error!s:.200}") from error

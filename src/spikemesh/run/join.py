@@ -78,6 +78,7 @@ class JoinPlan:
     """None if the node does not train."""
     cleanup: FolderCleanup | None = None
     """Deletes the new node's files if the node stops before it has downloaded the run's description."""
+    check_run: Callable[[Genesis], None] | None = None
 
 
 def prepare_join(
@@ -87,6 +88,7 @@ def prepare_join(
     prepare_training: Callable[[RunFolder, NodeConfig], Training],
     *,
     model: ModelFunctions,
+    check_run: Callable[[Genesis], None] | None = None,
 ) -> JoinPlan:
     """Resolve the node's folder and options and sample its own dataset, without writing files or contacting peers.
 
@@ -97,6 +99,7 @@ def prepare_join(
             name relays, which apply only if neither `options` nor the folder names any.
         prepare_training: Called with the node's folder and options, unless these say that the node does not train.
         model: The functions through which the node judges updates and samples the model.
+        check_run: Called as soon as the genesis is known: now, or after its download. It raises to refuse the run.
 
     Raises:
         TicketError: If `run` is neither a usable ticket nor a run's folder.
@@ -140,6 +143,8 @@ def prepare_join(
     if config.eval_data and "eval-data" in options:  # Check only a path that was given now, and not a saved one.
         eval_data = decode_dataset(config.eval_data)
     check_dataset_exists(eval_data)
+    if check_run is not None and run_folder.has_genesis:
+        check_run(run_folder.read_genesis())
     training = prepare_training(run_folder, config) if config.train else None
     if eval_data is not None and model.check_eval_data is not None:
         model.check_eval_data(eval_data, config.column)
@@ -150,6 +155,7 @@ def prepare_join(
         contact=contact,
         training=training,
         cleanup=cleanup,
+        check_run=check_run,
     )
 
 
@@ -184,6 +190,8 @@ async def run_node(
 
     def accept_run(genesis: Genesis, events: EventBus) -> None:
         nonlocal training
+        if plan.check_run is not None and not plan.folder.has_genesis:
+            plan.check_run(genesis)
         training = training and training.accept_run(genesis)
         state_bytes = None if training is None else training.state_bytes
         check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)

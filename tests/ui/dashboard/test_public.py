@@ -20,6 +20,7 @@ from playwright.sync_api import Page, expect
 import spikemesh
 from spikemesh.lm.data.listing import DataFile, Hub, Listing, Web
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, list_guest_options
+from spikemesh.lm.registry import BUILT_IN
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -84,6 +85,18 @@ def folder(recruited: Path, tmp_path: Path) -> RunFolder:
 
 def make_page(folder: RunFolder, path: Path, **options: Any) -> PublicPage:
     return PublicPage(folder, replace(folder.read_config(), page=str(path), **options))
+
+
+def test_page_of_a_hugging_face_model_installs_its_library(
+    folder: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    genesis = folder.read_genesis()
+    with monkeypatch.context() as patch:
+        patch.setitem(BUILT_IN, "transformers", BUILT_IN[genesis.architecture])
+        patch.setattr(RunFolder, "read_genesis", lambda _: replace(genesis, architecture="transformers"))
+        page = make_page(folder, tmp_path / "index.html")
+    page.write(is_running=True)
+    assert read_state(tmp_path / "index.html")["public"]["install_commands"] == format_install_commands(INSTALLER, "hf")
 
 
 def change_statistics(folder: RunFolder, **changes: Any) -> None:

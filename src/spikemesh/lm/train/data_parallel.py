@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -25,7 +26,7 @@ from spikemesh.diloco.ranks import Ranks
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.family import Family
 from spikemesh.lm.reference import check_device, compute_reference_losses, losses_agree
-from spikemesh.lm.registry import explain_other_code, find_family
+from spikemesh.lm.registry import explain_other_code, find_family, remember_family_file
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.lm.train.device import plan_training
 from spikemesh.lm.train.failures import explain_out_of_memory
@@ -103,7 +104,7 @@ def _check_other_ranks(ranks: Ranks) -> None:
             raise SpikemeshError(f"rank {rank} cannot train: {problem}")
 
 
-def follow(ranks: Ranks) -> None:
+def follow(ranks: Ranks, model_file: Path | None = None) -> None:
     """On a rank other than 0, compute gradients until the process of rank 0 ends.
 
     Raises:
@@ -117,6 +118,8 @@ def follow(ranks: Ranks) -> None:
             return
         if isinstance(message, _Setup):
             with _share_errors(ranks):
+                if model_file is not None:  # Rank 0 has accepted its own copy, perhaps on another machine.
+                    remember_family_file(model_file)
                 step = _build(ranks, message)
         elif isinstance(message, _Step):
             step.follow()

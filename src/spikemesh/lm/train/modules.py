@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-_FORWARD_LOCK = threading.RLock()
+MODULE_LOCK = threading.RLock()
 """A node trains, screens and scores separate modules in separate threads. But libraries share state between modules:
-`snntorch.utils.reset` clears the neurons of all of them."""
+`snntorch.utils.reset` clears the neurons of all of them, and fails if one is still being built."""
 
 
 class RecurrentState(Protocol):
@@ -63,7 +63,7 @@ def make_forward(module: nn.Module, *, is_recurrent: bool) -> Forward:
     """Adapt a module that follows the conventions of `Family.build`."""
 
     def forward(tokens: Tensor, state: TensorState | None) -> tuple[Tensor, TensorState | None]:
-        with _FORWARD_LOCK:
+        with MODULE_LOCK:
             if not is_recurrent:
                 return module(tokens), None
             logits, tensors = module(tokens, None if state is None else list(state.tensors))
@@ -80,12 +80,25 @@ def seeded(seed: int) -> Iterator[None]:
         yield
 
 
+class _SkipWeights(torch.overrides.TorchFunctionMode):
+    """Puts the results of `torch.empty`, with which layers allocate their weights, on the device `meta`.
+
+    Other tensors stay real, because they can outlive their module: in a cache, or in snnTorch's list of all neurons.
+    """
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        options = dict(kwargs or {})
+        if func is torch.empty:
+            options["device"] = "meta"
+        return func(*args, **options)
+
+
 def find_shapes(build: Callable[[], nn.Module]) -> dict[str, tuple[int, ...]]:
     """Return the shape of each parameter, if possible without allocating it."""
     try:
-        with torch.device("meta"):
+        with _SkipWeights():
             module = build()
-    except (RuntimeError, TypeError):  # The constructor reads a value, as those of snnTorch's neurons do.
+    except (RuntimeError, TypeError):  # The constructor reads its weights.
         module = build()
     return {name: tuple(values.shape) for name, values in module.named_parameters()}
 

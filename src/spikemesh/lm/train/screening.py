@@ -15,7 +15,7 @@ import torch
 
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.family import Family
+from spikemesh.lm.family import Family, build_module
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.failures import explain_out_of_memory
@@ -45,7 +45,7 @@ class Screener:
     def _model(self) -> DeviceModel:
         """The model is built on first use, because a sealer may never have a guest."""
         with explain_out_of_memory():
-            return DeviceModel(self._family, self._family.build(), self._plan)
+            return DeviceModel(self._family, build_module(self._family), self._plan)
 
     def compute_gradient(self, theta: Vector) -> Vector:
         """Return the gradient [A] of the loss per token at `theta` [A]. It takes memory on the device while it lives.

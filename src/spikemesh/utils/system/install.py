@@ -1,6 +1,6 @@
 """Install spikemesh for a volunteer, with the build of torch that suits the machine.
 
-    python install.py URL WHEEL [EXTRA]...
+    python install.py URL WHEEL [EXTRA | MODEL_WHEEL]...
 
 `make installer` copies this file to the organizer's URL. `install.sh` or `install.cmd` downloads it into the program's
 folder, next to uv and `constraints.txt`, and runs it there. It therefore imports only the standard library. spikemesh
@@ -110,8 +110,10 @@ def format_install_commands(url: str, extras: str = "") -> dict[str, str]:
     return {"Windows": f'cmd /c "{windows.strip()}"', "Linux": posix, "macOS": posix}
 
 
-def install(folder: Path, url: str, wheel: str, extras: Sequence[str]) -> None:
+def install(folder: Path, url: str, wheel: str, additions: Sequence[str]) -> None:
     """Install `wheel` from `url` into an environment in `folder`, and put the command `spikemesh` on the PATH."""
+    model_wheels = [f"{url}/{addition}" for addition in additions if ".whl" in addition]
+    extras = [addition for addition in additions if ".whl" not in addition]
     is_windows = sys.platform == "win32"
     uv = folder / "uv"
     environment = folder / "environment"
@@ -126,7 +128,7 @@ def install(folder: Path, url: str, wheel: str, extras: Sequence[str]) -> None:
     build = _choose_and_report_build()
     all_extras = ["all", *extras, *(GPU_EXTRAS if build else ())]
     # The name spikemesh is not ours on PyPI, so it is never used without this URL.
-    packages = [f"spikemesh[{','.join(all_extras)}] @ {url}/{wheel}", *_select_torch(build)]
+    packages = [f"spikemesh[{','.join(all_extras)}] @ {url}/{wheel}", *model_wheels, *_select_torch(build)]
     subprocess.run([uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, environment], check=True)
     options = ["--reinstall", "--exact", "--only-binary", ":all:", "--constraints", "constraints.txt"]
     subprocess.run([uv, "pip", "install", "--python", python, *options, *packages], cwd=folder, check=True)
@@ -201,6 +203,6 @@ def _add_to_path(uv: Path, program: Path) -> None:
 
 if __name__ == "__main__":  # This comes last, so that an incomplete download does nothing.
     try:
-        install(Path(__file__).absolute().parent, url=sys.argv[1], wheel=sys.argv[2], extras=sys.argv[3:])
+        install(Path(__file__).absolute().parent, url=sys.argv[1], wheel=sys.argv[2], additions=sys.argv[3:])
     except subprocess.CalledProcessError:
         sys.exit("The installation has failed, for the reason above. It is safe to run the same command again.")

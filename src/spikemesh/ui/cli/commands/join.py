@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from spikemesh.lm.reference import make_file_check
 from spikemesh.lm.worker import prepare_training
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_dataset, encode_path
@@ -88,13 +89,13 @@ def _connect_ranks() -> Ranks | None:
     return init_ranks()
 
 
-def _follow_rank_0(ranks: Ranks) -> None:
+def _follow_rank_0(ranks: Ranks, model_file: Path | None) -> None:
     from spikemesh.lm.train.data_parallel import follow
 
     # torchrun signals all ranks at once, but rank 0 needs the others to finish its current step.
     for signal_number in (*STOP_SIGNALS, HANGUP_SIGNAL):
         signal.signal(signal_number, signal.SIG_IGN)
-    follow(ranks)
+    follow(ranks, model_file)
 
 
 def _option(section: str, help: str, *names: str, **kwargs: Any) -> Any:
@@ -153,6 +154,9 @@ def join(
     seed: Annotated[
         int | None,
         _option(DATA, "Seed for the batch order. Default: derived from the node's key.", min=0, max=MAX_SEED),
+    ] = None,
+    model: Annotated[
+        Path | None, _option(COMPUTE, "Python file of the run's model, if that is not installed.", metavar="FILE")
     ] = None,
     precision: Annotated[Precision | None, _option(COMPUTE, f"{PRECISION_HELP} Default: auto.")] = None,
     micro_batch: Annotated[int | None, _option(COMPUTE, f"{MICRO_BATCH_HELP} Default: 0.", min=0, max=1 << 16)] = None,
@@ -301,14 +305,15 @@ def join(
         check_dashboard_options(dashboard_bind)
     ranks = _connect_ranks()
     if ranks is not None and ranks.rank:
-        return _follow_rank_0(ranks)
+        return _follow_rank_0(ranks, model)
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))
     with show_progress(hidden=json_lines) as progress:
         prepare = partial(
             prepare_training, is_data_explicit="data" in options, pause_on_battery=True, ranks=ranks, progress=progress
         )
         target = (folder or find_default_folder()) if run is None else run
-        setup = prepare_join(target, folder, options, prepare, model=LANGUAGE_MODEL)
+        check_run = None if model is None else make_file_check(model)
+        setup = prepare_join(target, folder, options, prepare, model=LANGUAGE_MODEL, check_run=check_run)
     public_page = None
     if setup.config.page:
         from spikemesh.ui.dashboard.public import PublicPage
