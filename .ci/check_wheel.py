@@ -75,7 +75,9 @@ def create_random_run(folder: RunFolder) -> None:
         "tensors": preset.family.tensors,
         "reference_losses": tuple(compute_runtime_losses(preset.family).ravel().tolist()),
     }
-    write_run_folder(folder, "smoke", description, lambda store: write_weights_blob(store, preset.family, tensors), {})
+    write_run_folder(
+        folder, "smoke", description, lambda store: write_weights_blob(store, preset.family, tensors), {}, public=False
+    )
 
 
 def add_update(folder: RunFolder, seed: int) -> None:

@@ -204,10 +204,19 @@ class Family(ABC):
     @cached_property
     def tensors(self) -> tuple[TensorSpec, ...]:
         """The layout of the flat parameter vector: the parameters in name order. Tied ones appear once."""
-        from spikemesh.lm.train.modules import find_shapes
-
-        shapes = sorted(find_shapes(self.build).items())
+        shapes = sorted((name, tuple(values.shape)) for name, values in self._parameters.items())
         return tuple(TensorSpec(name, shape, math.prod(shape), masked=False) for name, shape in shapes)
+
+    @cached_property
+    def frozen_names(self) -> frozenset[str]:
+        """The parameters that require no gradient."""
+        return frozenset(name for name, values in self._parameters.items() if not values.requires_grad)
+
+    @cached_property
+    def _parameters(self) -> dict[str, nn.Parameter]:
+        from spikemesh.lm.train.modules import find_parameters
+
+        return find_parameters(self.build)
 
     @property
     def num_parameters(self) -> int:
@@ -280,7 +289,9 @@ def list_lr_multipliers(family: Family, train: TrainConfig) -> list[LrMultiplier
     start = 0
     for tensor in family.tensors:
         stop = start + tensor.num_coordinates
-        multipliers.append(LrMultiplier(slice(start, stop), family.get_param_group(tensor, train).lr_multiplier))
+        # A guest sends only signs, which cannot say that a weight has not changed.
+        factor = 0.0 if tensor.name in family.frozen_names else family.get_param_group(tensor, train).lr_multiplier
+        multipliers.append(LrMultiplier(slice(start, stop), factor))
         start = stop
     return multipliers
 

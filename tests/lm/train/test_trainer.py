@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from spikemesh.diloco.outer import ParameterVector
+from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.outer.step import compute_update_weight
 from spikemesh.errors import InsufficientMemory, InvalidData
@@ -17,6 +17,7 @@ from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
+from tests.lm.train.gru import GruFamily
 from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
@@ -208,3 +209,13 @@ def test_head_moments_get_a_floor_only_in_a_swarm(make_trainer: Callable[..., Tr
     changed = [name for name, values in moments.items() if not torch.equal(values, before[name])]
     assert changed == ([HEAD_NAME] if num_workers > 1 else [])
     assert (moments[HEAD_NAME].min() == before[HEAD_NAME].mean()) == (num_workers > 1)
+
+
+def test_guest_leaves_a_frozen_parameter_alone(train_config: TrainConfig, text: Bytes) -> None:
+    """Its signs share a scale with those of the next tensor."""
+    family = GruFamily(GruFamily.Config())
+    module = family.build()
+    trainer = Trainer(family, train_config, OuterConfig(), ParameterVector(module)[:], text, seed=0)
+    trainer.train(1, 0.5)
+    trainer.learner.outer.compute_guest_update(num_workers=2)
+    assert trainer.model.frozen.equal(module.frozen)

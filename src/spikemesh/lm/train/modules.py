@@ -93,14 +93,14 @@ class _SkipWeights(torch.overrides.TorchFunctionMode):
         return func(*args, **options)
 
 
-def find_shapes(build: Callable[[], nn.Module]) -> dict[str, tuple[int, ...]]:
-    """Return the shape of each parameter, if possible without allocating it."""
+def find_parameters(build: Callable[[], nn.Module]) -> dict[str, nn.Parameter]:
+    """Return the parameters without their values, if possible without ever allocating those."""
     try:
         with _SkipWeights():
             module = build()
     except (RuntimeError, TypeError):  # The constructor reads its weights.
         module = build()
-    return {name: tuple(values.shape) for name, values in module.named_parameters()}
+    return {name: nn.Parameter(values.to("meta"), values.requires_grad) for name, values in module.named_parameters()}
 
 
 def count_saved_bytes(module: nn.Module, forward: Forward, seq_len: int) -> int:

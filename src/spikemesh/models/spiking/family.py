@@ -1,6 +1,7 @@
 """The spiking model as a `Family`. Importing this module does not import torch.
 
 The largest presets take minutes and gigabytes to build, so their shapes and their memory are computed from the config.
+`generate` imports this module and must start quickly, so the methods import what they need.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from spikemesh.errors import InsufficientMemory
 from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
-from spikemesh.models.spiking import memory
 from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.layout import EMBEDDING, Role
 from spikemesh.notices import Code, Notice
@@ -38,6 +38,7 @@ class SpikingFamily(Family):
     name = "spiking"
     Config = ModelConfig
     config: ModelConfig
+    frozen_names = frozenset[str]()
     # The presets have been tuned from the defaults of `TrainConfig`.
     defaults: ClassVar[Mapping[str, object]] = {
         "train.learning_rate": TrainConfig().learning_rate,
@@ -54,6 +55,7 @@ class SpikingFamily(Family):
     def iter_initial_tensors(self, text: TokenizedText, *, seq_len: int, seed: int) -> Iterator[tuple[str, Floats]]:
         """Yield random weights, and thresholds at which the neurons fire at the config's rates on the text."""
         from spikemesh.lm.data import take_spaced_sequences
+        from spikemesh.models.spiking import memory
         from spikemesh.models.spiking.model import iter_initial_tensors
 
         seq_len = min(seq_len, memory.get_max_calibration_length(self.config))
@@ -124,12 +126,18 @@ class SpikingFamily(Family):
         return forward
 
     def estimate_pass_bytes(self, train: TrainConfig, plan: DevicePlan) -> int:
+        from spikemesh.models.spiking import memory
+
         return memory.estimate_pass_bytes(self.config, train, plan)
 
     def estimate_carried_bytes(self, train: TrainConfig) -> int:
+        from spikemesh.models.spiking import memory
+
         return memory.count_carried_state_bytes(self.config, train)
 
     def estimate_init_bytes(self, train: TrainConfig) -> int:
+        from spikemesh.models.spiking import memory
+
         return memory.estimate_init_bytes(self.config, train.seq_len)
 
     def can_fuse(self, device: str, precision: str) -> bool:

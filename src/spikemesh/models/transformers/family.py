@@ -64,6 +64,7 @@ class TransformersFamily(Family):
 
     name = "transformers"
     Config = TransformersConfig
+    frozen_names = frozenset[str]()
     has_checkpointing = True
     # These suit pretrained weights. Decision 082 explains them.
     defaults: ClassVar[Mapping[str, object]] = {
