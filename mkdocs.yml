@@ -75,6 +75,7 @@ nav:
       - how-to/volunteer.md
       - how-to/organize.md
       - how-to/train-together.md
+      - how-to/pretrained.md
       - how-to/own-architecture.md
       - how-to/attach.md
       - how-to/dashboard.md

@@ -272,6 +272,16 @@ def test_genesis_round_trip(data: st.DataObject) -> None:
     assert encode_genesis(shuffled) == encode_genesis(genesis) and compute_run_id(shuffled) == compute_run_id(genesis)
 
 
+def test_decode_checks_the_files_and_the_reference_losses() -> None:
+    for change in (
+        {"model_files": bytes((3 << 20) + 1)},
+        {"reference_losses": (0.0,) * 1025},
+        {"reference_losses": (float("inf"),)},
+    ):
+        with pytest.raises(InvalidData, match=r"model_files|reference losses"):
+            decode_genesis(msgspec.msgpack.encode(replace(GENESIS, **change), order="deterministic"))
+
+
 def test_encode_rejects_invalid_genesis() -> None:
     for change in ({"name": ""}, {"tensors": ()}, {"fixed_point_exponent": 5}, {"model": {"a": float("nan")}}):
         with pytest.raises(ValueError):

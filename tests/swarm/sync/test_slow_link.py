@@ -8,14 +8,26 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, decode_message, encode_message
+from spikemesh.swarm.codec import (
+    PART_BYTES,
+    BlobPart,
+    GenesisReply,
+    GetBlob,
+    compute_run_id,
+    decode_message,
+    encode_genesis,
+    encode_message,
+)
 from spikemesh.swarm.sync.downloader import Downlink, fetch_blob
 from spikemesh.swarm.sync.relaying import MAX_LANES, SourceSearch
+from spikemesh.swarm.sync.rpc import fetch_genesis
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
+from tests.support.sim.fixtures import GENESIS
 from tests.swarm.sync.test_transfer import BLOB, DIGEST, Server
 
 BYTES_PER_S = 62_500
@@ -67,6 +79,22 @@ def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
             fetches = [fetch_blob(transport, PEERS[:5], digest, DELTA_BYTES, downlink=downlink) for digest in digests]
             assert await asyncio.gather(*fetches) == [BLOBS[digest] for digest in digests]
         running.cancel()
+
+    run_in_virtual_time(scenario())
+
+
+def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
+    genesis = replace(GENESIS, model_files=bytes(3 << 20))
+
+    async def serve(*_: object) -> bytes:
+        return encode_message(GenesisReply(data=encode_genesis(genesis)))
+
+    async def scenario() -> None:
+        network = LimitedNetwork(bytes_per_s=FLOOR_BYTES_PER_S, rng=random.Random(0))
+        receiver = LimitedTransport(network, PEERS[0].id)
+        await receiver.start(serve)
+        await LimitedTransport(network, PEERS[1].id).start(serve)
+        assert await fetch_genesis(receiver, PEERS[1], compute_run_id(genesis)) == genesis
 
     run_in_virtual_time(scenario())
 

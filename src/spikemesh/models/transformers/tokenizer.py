@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import date
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -146,16 +147,17 @@ class _Sandboxed:
     def render(self, messages: str) -> tuple[bytes, str]:
         """Render a conversation from JSON in Jinja's sandbox. Return its text, or the reason why it has none."""
         from jinja2.exceptions import SecurityError, TemplateError, TemplateSyntaxError
-        from transformers.utils.chat_template_utils import render_jinja_template
+        from transformers.utils import chat_template_utils
 
-        variables: dict[str, Any] = {**self._special_tokens, "strftime_now": TEMPLATE_DATE.strftime}
+        library: Any = chat_template_utils
+        library.datetime = SimpleNamespace(now=lambda: TEMPLATE_DATE)
+        options = {"chat_template": self._template, **self._special_tokens}
         try:
-            rendered: Any = render_jinja_template([json.loads(messages)], chat_template=self._template, **variables)
+            (text,), _ = library.render_jinja_template([json.loads(messages)], **options)
         except (SecurityError, TemplateSyntaxError):
             raise
         except (TemplateError, TypeError, ValueError, LookupError, AttributeError, RecursionError) as error:
             return b"", describe_error(error)
-        (text,), _ = rendered
         if len(text) > MAX_PREAMBLE_BYTES + MAX_GROWTH * len(messages):
             raise InvalidData(f"it turns {len(messages):,} characters into {len(text):,}.")
         # Every document gets its first token later, and must not have it twice.

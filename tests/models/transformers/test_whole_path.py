@@ -1,0 +1,101 @@
+"""A model goes from a folder through a public run, and back into a folder that transformers loads."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+import spikemesh
+from spikemesh.lm.data import TokenizedText
+from spikemesh.lm.registry import unpack_files
+from spikemesh.lm.validation import load_validation_set
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from tests.hang import HANG_S
+from tests.models.transformers.tiny import OPTIONS, make_chat, save_model, write_rows
+from tests.run.moderated import LOOPBACK, join_elsewhere
+from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+pytestmark = pytest.mark.long
+
+SEQ_LEN = 32
+OVERRIDES = {"train.seq_len": SEQ_LEN, "train.learning_rate": 0.01, "train.inner_steps": 10, "outer.round_s": 1.0}
+
+
+def score_with_transformers(folder: Path, chats: list[Any]) -> float:
+    """Return the bits per byte of conversations, without any of spikemesh's code."""
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    module = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    first = (tokenizer.encode("") or [tokenizer.eos_token_id])[0]
+    nats = 0.0
+    num_bytes = 0
+    for chat in chats:
+        text = "\n".join(f"{turn['role']}: {turn['content']}\n" for turn in chat)
+        if tokenizer.chat_template:
+            text = tokenizer.apply_chat_template(chat, tokenize=False).removeprefix(tokenizer.decode(first))
+        num_bytes += len(text.encode())
+        tokens = torch.tensor([[first, *tokenizer.encode(text, add_special_tokens=False)]])
+        for start in range(0, tokens.shape[1] - 1, SEQ_LEN):
+            window = tokens[:, start : start + SEQ_LEN + 1]
+            nats += module(window, labels=window).loss.item() * (window.shape[1] - 1)
+    return nats / num_bytes / math.log(2)
+
+
+@pytest.mark.parametrize("kind", OPTIONS)
+def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    texts = list[bytes]()
+    tokenize = TokenizedText.__init__
+
+    def record_text(self: TokenizedText, text: Any, tokenizer: Any) -> None:
+        texts.append(bytes(text))
+        tokenize(self, text, tokenizer)
+
+    monkeypatch.setattr(TokenizedText, "__init__", record_text)
+    source = tmp_path / "private-path"
+    save_model(source, kind, max_shard_size="12KB")
+    data = write_rows(tmp_path / "chats.jsonl", [make_chat(seed) for seed in range(300)])
+    chats = [make_chat(seed) for seed in range(300, 305)]
+    test = write_rows(tmp_path / "test.jsonl", chats)
+    created = spikemesh.create(
+        tmp_path / "founder", model=source, data=data, public=True, overrides=OVERRIDES, tokens=2500
+    )
+    folder = RunFolder(created.path)
+    genesis = folder.read_genesis()
+    assert source.name not in repr((genesis, unpack_files(genesis.model_files)))
+    initial_loss = spikemesh.evaluate(created, test).bits_per_byte
+    assert initial_loss == pytest.approx(score_with_transformers(source, chats), rel=1e-5)
+    template = AutoTokenizer.from_pretrained(source).chat_template
+    shutil.rmtree(source)
+
+    with (
+        spikemesh.join(created, train=False, **LOOPBACK) as founder,
+        join_elsewhere(founder.ticket, tmp_path / "guest", data=data) as guest,
+    ):
+        guest.wait(HANG_S)
+        assert guest.statistics().role == "guest"
+        deadline_s = time.monotonic() + HANG_S
+        while read_merged_weights(guest.path).digest != read_merged_weights(founder.path).digest:
+            assert time.monotonic() < deadline_s
+            time.sleep(0.2)
+    loss = spikemesh.evaluate(guest, test).bits_per_byte
+    assert loss < 0.95 * initial_loss
+    assert any(spikemesh.generate(guest, "the", seed=seed) for seed in range(3))
+
+    # These are the sample of `init`, the guest's pieces and held-out text, and the sealer's text for screening.
+    for text in [*texts, b"".join(load_validation_set(genesis, folder))]:
+        assert (b"[user]" in text) == (template is not None) != (b"user: " in text)
+
+    out = tmp_path / "export"
+    assert run("export", guest.path, "-o", out)[0] == 0
+    assert score_with_transformers(out, chats) == pytest.approx(loss, rel=1e-5)
+    assert AutoTokenizer.from_pretrained(out).chat_template == template
+    exported = AutoModelForCausalLM.from_pretrained(out)
+    assert exported.dtype == torch.float32 and exported.generation_config.repetition_penalty == 1.5
+    assert exported.num_parameters() == genesis.num_coordinates
