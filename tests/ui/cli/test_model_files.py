@@ -148,10 +148,10 @@ def test_generate_quantizes(run: Run, parents: list[Path]) -> None:
 
 
 @pytest.mark.long
-def test_generate_loads_no_torch(parents: list[Path]) -> None:
+def test_generate_loads_neither_torch_nor_networking(parents: list[Path]) -> None:
     code = (
         "import sys\n"
-        "sys.modules['torch'] = None\n"
+        "sys.modules['torch'] = sys.modules['asyncio'] = sys.modules['ssl'] = None\n"
         f"sys.argv = ['spikemesh', 'generate', {str(parents[0])!r}, '--length', '3']\n"
         "from spikemesh.ui.cli import main\n"
         "main()\n"
