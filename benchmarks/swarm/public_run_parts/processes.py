@@ -85,7 +85,7 @@ def read_durations(guest: NodeProcess) -> tuple[list[float], list[float]]:
     durations_s: dict[tuple[str, str], list[float]] = {}
     for (first, first_s), (second, second_s) in pairwise(calls):
         durations_s.setdefault((first, second), []).append(float(second_s) - float(first_s))
-    return durations_s["start_round", "end_round"], durations_s["end_round", "start_round"]
+    return durations_s["start_round", "end_round"], durations_s.get(("end_round", "start_round"), [])
 
 
 def read_delays(guest: NodeProcess) -> list[float]:
