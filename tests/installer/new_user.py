@@ -135,17 +135,17 @@ def train_example(work: Path, variables: dict[str, str]) -> None:
 
         def have_all_trained() -> bool:
             guests = [member for member in run.members().members if member.role == "guest" and member.num_updates]
-            return len(guests) == NUM_GUESTS and bool(run.validation_curve())
+            return len(guests) == NUM_GUESTS
 
         def have_all_finished() -> bool:
-            last = run.validation_curve()[-1]
+            scored = [point.digest for point in run.validation_curve() if point.num_tokens >= budget]
             folders = [organizer, *map(RunFolder, work.glob("guest-*/.local/share/spikemesh/nodes/*"))]
             digests = [statistics.digest for folder in folders if (statistics := folder.read_statistics())]
-            return last.num_tokens >= budget and digests == [last.digest] * (1 + NUM_GUESTS)
+            return bool(scored) and digests == scored[-1:] * (1 + NUM_GUESTS)
 
         # Only now does the run get its real budget, which a fast guest could otherwise have spent alone.
         wait_until(have_all_trained, run.members, check_terminals)
-        budget = run.statistics().num_tokens + 100_000
+        budget = run.budget().num_tokens + 200_000
         os.environ["SPIKEMESH_ADMIN_KEYS"] = f"{organizer.path}-keys"
         run.set_budget(budget)
         wait_until(have_all_finished, run.statistics, check_terminals)

@@ -1,4 +1,4 @@
-"""Refuse a module that volunteers could not train together, before a run is created.
+"""Refuse a module that workers could not train together, before a run is created.
 
 Nodes share only the parameters, so a prediction must follow from those and from the earlier tokens of its text. The
 checks observe what the module computes with the reference weights. They catch mistakes, and prove nothing.

@@ -1,4 +1,4 @@
-"""What a model supplies, so that volunteers can train it. Importing this module does not import torch.
+"""What a model supplies, so that workers can train it. Importing this module does not import torch.
 
 Shape letters: A is the number of parameters, B the batch size, L the sequence length and V the vocabulary's size.
 """
