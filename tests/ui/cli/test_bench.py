@@ -191,6 +191,8 @@ def test_fused_part_is_compared_and_timed_or_says_why_not(
     assert report["ok"] and report["fused_speed"]["plan"]["fused"] and report["fused_fp16"]["error"] > 0
 
     monkeypatch.setattr("spikemesh.models.spiking.model.FusedModel", crash)
+    assert "cannot run the torch module" in run_fused_part()["fused_failed"]
+    monkeypatch.setattr("spikemesh.models.spiking.model.fused_check.compare_with_module", lambda *_: None)
     report = run_fused_part()
     for label in ("fused_fp16_failed", "fused_failed"):
         assert "an illegal memory access" in report[label] and "test_bench.py" in report[label]

@@ -53,7 +53,8 @@ def doctor(run: Run) -> Callable[..., Report]:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> RunFolder:
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
+    monkeypatch.setattr("spikemesh.lm.worker.plan_device", lambda *_: None)  # No family can build the fake model.
     return create_fake_run(tmp_path / "node")
 
 
@@ -120,6 +121,12 @@ def test_a_model_that_does_not_fit(
     monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1)
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
     assert code != 0 and "only 1 B" in findings["capacity"]["message"]
+
+
+@pytest.mark.long
+def test_a_model_whose_code_differs(doctor: Callable[..., Report], tmp_path: Path) -> None:
+    code, findings = doctor(create_fake_run(tmp_path / "node").path, "--bind", "127.0.0.1:0")
+    assert code == 3 and "differs from the run's" in findings["capacity"]["message"]
 
 
 @pytest.mark.long

@@ -7,7 +7,6 @@ finding.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 
 from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
@@ -151,7 +150,7 @@ def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Check that the run's model fits in this machine's memory and on its disk."""
+    """Check that this machine has the code of the run's model, and that it fits in its memory and on its disk."""
     from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker import TrainingSetup, plan_device
     from spikemesh.run.capacity import check_join
@@ -160,9 +159,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         return
     config = run.read_config()
     training = None
-    if config.train and not missing_packages("train"):
-        with contextlib.suppress(InvalidData):  # The built-in trainer does not know this model.
-            if has_family(genesis):
-                training = plan_device(TrainingSetup(config=config), genesis)
+    if config.train and has_family(genesis) and not missing_packages("train"):
+        training = plan_device(TrainingSetup(config=config), genesis)
     check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
