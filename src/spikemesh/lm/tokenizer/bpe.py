@@ -99,7 +99,7 @@ class Tokenizer:
     def iter_blocks(self, text: LazyBytes, start: int, block_bytes: int) -> Iterator[TokenBlock]:
         """Like `iter_encode`, for the bytes from `start` on, and with the offset of each token."""
         rest = b""
-        for first in range(start, len(text), block_bytes):
+        for first in range(start, max(1, len(text)), block_bytes):  # An empty text has one empty block.
             block = rest + bytes(text[first : first + block_bytes])
             is_last = first + block_bytes >= len(text)
             end = len(block) if is_last else native.measure_complete_words(block)
