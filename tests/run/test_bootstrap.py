@@ -133,7 +133,7 @@ def test_node_that_refuses_the_run_has_not_introduced_itself(tmp_path: Path) -> 
     refuse = mock.Mock(side_effect=DataError("there is no dataset"))
     with pytest.raises(DataError):
         asyncio.run(load_or_fetch_genesis(RunFolder(tmp_path), transport, [], contact, refuse))
-    assert [type(decode_message(call.args[1])) for call in transport.request.call_args_list] == [GetGenesis]
+    assert [type(decode_message(call.args[1])) for call in transport.request.call_args_list] == [GetGenesis] * 2
 
 
 @pytest.mark.parametrize("has_invite", [True, False])

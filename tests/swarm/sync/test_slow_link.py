@@ -16,6 +16,7 @@ from spikemesh.swarm.codec import (
     BlobPart,
     GenesisReply,
     GetBlob,
+    Refusal,
     compute_run_id,
     decode_message,
     encode_genesis,
@@ -86,7 +87,12 @@ def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
 def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
     genesis = replace(GENESIS, model_files=bytes(3 << 20))
 
-    async def serve(*_: object) -> bytes:
+    async def stay_silent(_peer: bytes, _request: bytes) -> bytes:
+        return await asyncio.Future()
+
+    async def serve(_peer: bytes, request: bytes) -> bytes:
+        if compute_run_id(genesis) not in request:
+            return encode_message(Refusal(reason="run", text="another run"))
         return encode_message(GenesisReply(data=encode_genesis(genesis)))
 
     async def scenario() -> None:
@@ -95,6 +101,9 @@ def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
         await receiver.start(serve)
         await LimitedTransport(network, PEERS[1].id).start(serve)
         assert await fetch_genesis(receiver, PEERS[1], compute_run_id(genesis)) == genesis
+        await LimitedTransport(network, PEERS[2].id).start(stay_silent)
+        with pytest.raises(PeerUnreachable, match="within 10 s"):
+            await fetch_genesis(receiver, PEERS[2], compute_run_id(genesis))
 
     run_in_virtual_time(scenario())
 

@@ -42,7 +42,7 @@ MAX_REPLY_BYTES = MAX_PART_BYTES + 64 * 1024
 MAX_INLINE_DECODE_BYTES = 64 * 1024
 
 GENESIS_TIMEOUT_S = REQUEST_TIMEOUT_S + MAX_GENESIS_BYTES / FLOOR_BYTES_PER_S
-"""A new node cannot know the size of the genesis. The transport still notices within seconds that a peer is gone."""
+"""A new node cannot know the size of the genesis, so it allows for the largest."""
 
 MAX_TRANSFER_S = 1800.0
 """No request for a blob lasts longer. A peer could otherwise withhold one forever, while it answers the others."""
@@ -137,5 +137,8 @@ async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id
 
     The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
     """
+    # Only a peer that answers at all gets the long timeout. Its refusal of a run that cannot exist is a short answer.
+    with contextlib.suppress(PeerRefused):
+        await call_peer(transport, peer, GetGenesis(run_id=bytes(len(expected_run_id))), GenesisReply)
     reply = await call_peer(transport, peer, GetGenesis(run_id=expected_run_id), GenesisReply, GENESIS_TIMEOUT_S)
     return decode_downloaded_genesis(reply.data, expected_run_id)
