@@ -161,7 +161,7 @@ LAYERS: Mapping[str, Layer] = {
     "lm.train": _layer(
         "training knows a model only as a family, a dataset only as batches, and nothing of peers",
         f"{UTILS} swarm.codec run diloco diloco.outer diloco.ranks {LM}",
-        "numpy torch msgspec",
+        "numpy torch msgspec blake3",
     ),
     "models.transformers": _layer(
         "a family needs no other family",
@@ -371,7 +371,11 @@ def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[
             if layer == "swarm.crdt" and name.startswith("numpy.random"):
                 yield node.lineno, "crdt uses numpy.random: the CRDT has no randomness"
         is_factory = isinstance(node, ast.Call) and _dotted(node.func) in FACTORIES
-        if is_factory and not layer.startswith(("lm", "models", "ui")) and all(item.arg != "device" for item in node.keywords):
+        if (
+            is_factory
+            and not layer.startswith(("lm", "models", "ui"))
+            and all(item.arg != "device" for item in node.keywords)
+        ):
             yield node.lineno, "creates a tensor without `device`: the user's script may have set a default device"
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle":
             yield node.value.lineno, "passes allow_pickle: no pickle is ever loaded"

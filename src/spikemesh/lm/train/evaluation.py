@@ -28,7 +28,8 @@ EVAL_BATCH_SIZE = 16
 MIN_PART_TOKENS = 16
 MAX_PART_TOKENS = 512
 MAX_PART_COST = 1 << 35
-"""A recurrent model scores a text in parts, between which it can be stopped. This limits tokens times parameters."""
+MAX_BATCH_TOKENS = 2048
+"""Text is scored in parts, between which that can be stopped. The cost of a part is its tokens times the parameters."""
 
 
 def load_on_cpu(family: Family, theta: Vector) -> DeviceModel:
@@ -47,20 +48,40 @@ def score_documents(
     sees only one token of the text before those.
     """
     family = model.family
+    max_tokens = min(MAX_BATCH_TOKENS, MAX_PART_COST // family.num_parameters)
     if family.is_recurrent:
-        seq_len = max(MIN_PART_TOKENS, min(MAX_PART_TOKENS, MAX_PART_COST // family.num_parameters))
+        seq_len = max(MIN_PART_TOKENS, min(MAX_PART_TOKENS, max_tokens))
+    waiting: list[Tokens] = []  # Sequences that need no state are batched, even if they are from several documents.
 
     def score_text(blocks: Iterator[Tokens]) -> float:
         total_nats = 0.0
         state = None
         for sequence in _iter_sequences(blocks, family.tokenizer.end_of_text, seq_len):
-            nats, state = next_token_nats(forward, model.upload(torch.from_numpy(sequence)[None]), state)
-            total_nats += nats.sum().item()
+            if family.is_recurrent:
+                nats, state = next_token_nats(forward, model.upload(torch.from_numpy(sequence)[None]), state)
+                total_nats += nats.sum().item()
+            else:
+                waiting.append(sequence)
+            if len(waiting) >= max_tokens // seq_len:
+                total_nats += _sum_nats(model, waiting)
+                waiting.clear()
             progress.advance(0)
         return total_nats
 
     with explain_out_of_memory("the model's activations"), model.evaluating() as forward:
-        return add_up_losses(score_text, family.tokenizer, documents, block_bytes=4096, progress=progress)
+        score = add_up_losses(score_text, family.tokenizer, documents, block_bytes=4096, progress=progress)
+    score.total_nats += _sum_nats(model, waiting)
+    return score
+
+
+def _sum_nats(model: DeviceModel, sequences: list[Tokens]) -> float:
+    """Return the total loss of sequences of any lengths. Padding their ends does not affect a causal model."""
+    if not sequences:
+        return 0.0
+    length = max(2, *map(len, sequences))
+    padded = np.stack([np.pad(sequence, (0, length - len(sequence))) for sequence in sequences])
+    rows = zip(sequences, model.compute_nats(padded), strict=True)
+    return sum(float(nats[: len(sequence) - 1].sum()) for sequence, nats in rows)
 
 
 def _iter_sequences(blocks: Iterator[Tokens], first_token: int, seq_len: int) -> Iterator[Tokens]:
@@ -90,9 +111,7 @@ def held_out_loss(model: DeviceModel, held_out: Text, progress: Progress = SILEN
     progress.begin("measuring the held-out loss", len(pieces), "sequences")
     for start in range(0, len(pieces), EVAL_BATCH_SIZE):
         batch = pieces[start : start + EVAL_BATCH_SIZE]
-        padded = np.stack([np.pad(piece, (0, max(2, len(batch[-1])) - len(piece))) for piece in batch])
-        for piece, nats in zip(batch, model.compute_nats(padded), strict=True):
-            total_nats += float(nats[: len(piece) - 1].sum())
+        total_nats += _sum_nats(model, batch)
         progress.advance(len(batch))
     return total_nats / sum(tokenizer.count_bytes(piece[1:]) for piece in pieces)
 

@@ -55,9 +55,10 @@ class Screener:
         """
         sample = torch.from_numpy(self._draw_sample())
         model = self._load(theta)
-        # Dropout would add noise to the gradient. But cuDNN's recurrent layers have one only in training mode.
+        # Dropout would add noise. But cuDNN's recurrent layers have a gradient only in training mode, and the layers of
+        # transformers recompute their activations only then.
         for layer in model.module.modules():
-            layer.training = isinstance(layer, torch.nn.RNNBase)
+            layer.training = model.plan.checkpointing or isinstance(layer, torch.nn.RNNBase)
         try:
             _, norm, _ = model.backward(Batch(sample))
             if not math.isfinite(norm):

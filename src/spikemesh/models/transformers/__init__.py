@@ -7,5 +7,5 @@
     tokenizer     the tokenizer and the chat template
     sandbox       the subprocess in which libraries interpret untrusted files
 
-Whoever has published the model or created the run may be hostile, so every node checks the files itself.
+The model's publisher or the run's organizer may be hostile, so every node checks the files itself.
 """

@@ -96,7 +96,7 @@ class _Sandboxed:
         sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
         self._template = files.get(CHAT_TEMPLATE, b"").decode()
         self._special_tokens = special_tokens
-        tokenizer = Tokenizer.from_buffer(files[TOKENIZER])
+        tokenizer: Any = Tokenizer.from_buffer(files[TOKENIZER])
         tokenizer.no_truncation()
         tokenizer.no_padding()
         if getattr(tokenizer.model, "dropout", None):
