@@ -1,4 +1,6 @@
-"""The STDP drift that `spikemesh.models.spiking.layers.plasticity` defines, in plain torch. Initialization should bring it to zero.
+"""The STDP drift that `spikemesh.models.spiking.layers.plasticity` defines, in plain torch.
+
+Initialization should bring it to zero.
 
 Shapes: L tokens, B batch, N postsynaptic neurons, I presynaptic neurons.
 """

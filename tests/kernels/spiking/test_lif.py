@@ -1,4 +1,4 @@
-"""Test the compiled LIF kernels against `models/spiking/layers/functional.py`, in both layouts and on every instruction set.
+"""Test the compiled LIF kernels against `layers/functional.py`, in both layouts and on every instruction set.
 
 Tests that compare events use small binary fractions as currents and leaks. Nothing is rounded, so fused multiply-add
 makes no difference and the potentials must match exactly.

@@ -4,7 +4,8 @@ The memory consists of independent *heads*. A head has 64 keys in eight groups, 
 At each token the head receives 97 inputs: a score for each key, 32 values to store, and a gate that controls the write
 strength. In each group, the key with the highest score *wins*. The head updates the rows of the previous token's
 winners so that the mean of these rows moves toward the 32 input values (the delta rule). It then outputs twice the mean
-of the current winners' rows. `models/spiking/layers/fast_weights.py` has the equations and the torch reference implementation.
+of the current winners' rows. `models/spiking/layers/fast_weights.py` has the equations and the torch reference
+implementation.
 
 All arrays are contiguous float32.
 

@@ -6,9 +6,9 @@
 
 Here x is the input current, s is the event, and u and v are the membrane potential before and after the reset.
 
-`models/spiking/layers/functional.py` has the gradient equations and the torch reference implementation. Events and potentials
-match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add instruction, and
-that the unit is a power of two.
+`models/spiking/layers/functional.py` has the gradient equations and the torch reference implementation. Events and
+potentials match the reference bit for bit, provided that both implementations use the CPU's fused multiply-add
+instruction, and that the unit is a power of two.
 
 Arrays are float32 with the shape [L, B, N] or [B, N]. All arrays of a call must have the same memory layout. In the
 *time-major* layout they are C-contiguous. In the *feature-major* layout their shapes are still [L, B, N] and [B, N],

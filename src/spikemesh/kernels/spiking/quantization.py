@@ -3,8 +3,8 @@
 A weight is approximately `scale * integer`. 8-bit integers are stored as int8. 4-bit integers are stored as uint8, two
 per byte (see `pack_int4`).
 
-`models/spiking/model/quantization.py` calls `quantize_rows` for the embedding, and `quantize_blocks` for block-sparse matrices.
-Such a matrix consists of one dense *block* for each group of neurons.
+`models/spiking/model/quantization.py` calls `quantize_rows` for the embedding, and `quantize_blocks` for block-sparse
+matrices. Such a matrix consists of one dense *block* for each group of neurons.
 
 Shapes: G groups, I inputs per group, N outputs per group or rows.
 """

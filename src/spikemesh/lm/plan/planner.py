@@ -63,7 +63,7 @@ PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 
 GPU_FLOP_PER_S = 1e13
 CORE_FLOP_PER_S = 1e10
 TYPICAL_CORES = 4
-"""Round numbers for a volunteer's machine, which nobody has measured."""
+"""Round numbers for a worker's machine, which nobody has measured."""
 
 Resource = Literal["training", "network", "merging"]
 Origin = Literal["measured", "estimated", "assumed"]

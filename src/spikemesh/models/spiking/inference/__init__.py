@@ -1,4 +1,4 @@
-"""Run trained models without torch: the C runtime, text sampling, scoring and spike tracing."""
+"""Run spiking models without torch: the C runtime, text sampling, scoring and spike tracing."""
 
 import lazy_loader
 

@@ -1,4 +1,4 @@
-"""What the torch layers share with code that must work without torch, such as the model config and `models.spiking.inference`.
+"""What the torch layers share with code that must work without torch, such as the model config and `inference`.
 
 That is the *shuffle*, the fixed permutation of a block-sparse layer's inputs, and the constants of the norm and the
 *copy head*, which raises the logits of recent tokens.

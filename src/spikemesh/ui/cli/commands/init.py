@@ -247,8 +247,9 @@ def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) 
         else:
             preset = request.preset or (DEFAULT_PRESET if genesis.architecture == DEFAULT_FAMILY else None)
             options = format_model_options(request.model, preset, assignments)
-        command = f"spikemesh plan --public --workers GUESTS --tokens-per-s SPEED {options}"
-        print(f"to see how many sealers it needs: {command}")
+        print(
+            f"to see how many sealers it needs: spikemesh plan --public --workers GUESTS --tokens-per-s SPEED {options}"
+        )
         print(f"to measure SPEED on a typical guest's machine: spikemesh doctor --bench {options}")
     data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")

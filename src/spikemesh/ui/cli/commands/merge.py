@@ -1,7 +1,8 @@
 """`spikemesh merge`: merge checkpoints into one.
 
-Most of this file declares options. The work is done by `models.spiking.merging`, which is `checkpoint.merge` with added support for
-spikemesh's own model files. In this module, a *weight* is an input's merge coefficient, not a model parameter.
+Most of this file declares options. The work is done by `models.spiking.merging`, which is `checkpoint.merge` with added
+support for spikemesh's own model files. In this module, a *weight* is an input's merge coefficient, not a model
+parameter.
 """
 
 from __future__ import annotations
