@@ -8,6 +8,7 @@ Shape letters: B is the batch size, L the sequence length and V the vocabulary's
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from functools import lru_cache
 
@@ -53,9 +54,22 @@ def check_family(family: Family, train: TrainConfig) -> None:
             with explain_errors(family.name, "Each tensor of the state needs the batch as its first axis."):
                 _check_recurrence(model, tokens)
         model.backward(Batch(tokens))
+        if family.name not in BUILT_IN:
+            _warn_of_missing_gradients(model)
         model.backward(Batch(tokens[:1, :2]))  # Micro-batches and prompts have any size.
         if type(family).make_optimizers is not Family.make_optimizers:
             _check_optimizers(model, train)
+
+
+def _warn_of_missing_gradients(model: DeviceModel) -> None:
+    """This is no error, because a mixture of experts may not have used them all."""
+    names = [name for name, values in model.module.named_parameters() if values.requires_grad and values.grad is None]
+    if names:
+        logging.getLogger("spikemesh").warning(
+            "spikemesh: these parameters got no gradient, so they may never learn: %.300s. Check that the spikes "
+            "have a surrogate gradient.",
+            ", ".join(names),
+        )
 
 
 def _check_lr_options(family: Family, train: TrainConfig) -> None:

@@ -91,7 +91,7 @@ def load_family_file(path: Path) -> type[Family]:
     if not NAME_PATTERN.fullmatch(path.stem) or path.stem in (*BUILT_IN, ATTACHED):
         raise ModelMismatch(
             f"a model family is named after its file, and cannot be called {path.stem!r}.",
-            hint="Give the file a name like my_model.py.",
+            hint="Use a name like my_model.py. To join a run, keep the name that its organizer gave the file.",
         )
     return _import_file(path.resolve(), path.stem)
 
@@ -178,7 +178,7 @@ def explain_other_code(name: str, difference: str) -> ModelMismatch:
         hint = f"Without --model, that name stands for {path}. {hint}"
     return ModelMismatch(
         f"this machine's code for the model family {name!r} differs from the run's: {difference}.",
-        hint=f"{hint} To train a changed model, create a new run.",
+        hint=f"{hint} To train a changed model, create a new run, which can keep the weights (init --from).",
     )
 
 

@@ -150,7 +150,11 @@ class SavedModel:
         try:
             check_reference(self.family, self.genesis)
         except ModelMismatch as error:
-            log.warning("spikemesh: %s The results here will differ from those of the run's nodes.", error.problem)
+            log.warning(
+                "spikemesh: %s The results here will differ from those of the run's nodes. %s",
+                error.problem,
+                error.hint,
+            )
         return load_on_cpu(self.family, self.merged.theta)
 
 

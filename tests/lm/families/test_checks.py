@@ -17,8 +17,9 @@ from torch import Tensor, nn
 
 from spikemesh import Family
 from spikemesh.errors import ModelMismatch
+from spikemesh.lm.checks import check_family
 from spikemesh.lm.create import create_run
-from spikemesh.lm.family import build_module, load_module
+from spikemesh.lm.family import Family, build_module, load_module
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.registry import read_family
@@ -216,3 +217,17 @@ def test_no_other_thread_runs_a_module_while_one_is_built() -> None:
             assert not thread.submit(MODULE_LOCK.acquire, blocking=False).result()
 
     build_module(load_preset(None, {}, define(make_part)).family)
+
+
+def test_missing_surrogate_gradient_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    class Step(nn.Module):
+        def forward(self, currents: torch.Tensor) -> torch.Tensor:
+            return (currents > 0).float()
+
+    class Forgetful(Family):
+        def build(self) -> nn.Module:
+            return nn.Sequential(nn.Embedding(self.vocab_size, 8), Step(), nn.Linear(8, self.vocab_size))
+
+    family, train, _ = load_preset(None, {}, Forgetful)
+    check_family(family, train)
+    assert "may never learn: 0.weight. " in caplog.text

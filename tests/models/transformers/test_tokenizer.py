@@ -9,8 +9,9 @@ import pytest
 from transformers import AutoTokenizer
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import DocumentStream, TokenizedText
+from spikemesh.lm.data import Corpus, DocumentStream, TokenizedText
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.models.new_run import choose_model
 from tests.models.transformers.tiny import OPTIONS, make_text, save_model, write_rows
 
@@ -59,3 +60,15 @@ def test_layouts_of_conversations_and_rejected_rows(tmp_path: Path) -> None:
     assert "unknown role" in stream.skipped[path.name]
     with pytest.raises(DataError, match="chat template rejects"):
         DocumentStream(write_rows(path, [openai, rejected, rejected]), chat_template=template)
+
+
+@pytest.mark.parametrize("num_rows", [3, 100])
+def test_small_dataset_keeps_its_conversations_whole(tmp_path: Path, num_rows: int) -> None:
+    rows = [[{"role": "user", "content": f"question {index} " * 20}] for index in range(num_rows)]
+    path = write_rows(tmp_path / "chats.jsonl", rows)
+    corpus = Corpus.load(path, chat_template=lambda messages: f"<s>{messages[0]['content']}</s>".encode())
+    texts = [*corpus.train_text.documents, *corpus.held_out_text.documents]
+    assert len(texts) == num_rows
+    assert all(text.startswith(b"<s>") and text.endswith(b"</s>") for text in texts)
+    assert bool(corpus.held_out) == (num_rows == 100)
+    assert make_run_dataset(corpus).description

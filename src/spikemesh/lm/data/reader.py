@@ -177,14 +177,14 @@ class PieceReader:
         num_bytes = 0
         num_rows = 0
         for part in self.table[index]:
-            for text in self.iter_texts(part):
+            for text, is_rendered in self._iter_rows(part):
                 num_bytes += len(text)
                 num_rows += 1
                 if num_bytes > MAX_PIECE_BYTES or num_rows > MAX_PIECE_ROWS:
                     self._skip_file(part.file, DataError("it decodes to too much at once; split it into smaller files"))
                     return
                 if text:
-                    yield Document(text, self._find_held_out_start(text))
+                    yield Document(text, self._find_held_out_start(text, is_rendered=is_rendered))
 
     def get_training_text(self, document: Document) -> list[bytes]:
         """Return the parts of a document that are neither held out nor excluded. None of them is empty."""
@@ -208,18 +208,23 @@ class PieceReader:
         """Return the error for a dataset in which no piece has any text."""
         return self.skipped.explain("the dataset has no usable text")
 
-    def _find_held_out_start(self, text: bytes) -> int:
+    def _find_held_out_start(self, text: bytes, *, is_rendered: bool) -> int:
         if self._is_validation:
             return 0
         if self.files.listing.validation:
             return len(text)
-        if len(text) > min(MAX_UNSPLIT_BYTES, self.table.num_bytes // MIN_UNSPLIT_DOCUMENTS):
+        # Without the end of a conversation, a model would unlearn the token that ends its turn.
+        if not is_rendered and len(text) > min(MAX_UNSPLIT_BYTES, self.table.num_bytes // MIN_UNSPLIT_DOCUMENTS):
             return len(text) * (100 - HELD_OUT_PERCENT) // 100
         percentile = int.from_bytes(blake3(text).digest(length=8)) % 100
         return 0 if percentile < HELD_OUT_PERCENT else len(text)
 
     def iter_texts(self, part: FilePart) -> Iterator[bytes]:
         """Yield the text of each row in a part of a file, which is empty for a bad row. Count what is skipped."""
+        return (text for text, _ in self._iter_rows(part))
+
+    def _iter_rows(self, part: FilePart) -> Iterator[tuple[bytes, bool]]:
+        """Yield those texts, and whether the chat template has rendered each."""
         file, offsets = part
         self._tried_files.add(file)
         if HASH_PIN.fullmatch(file.pin):  # Each piece that opens such a file downloads all of it.
@@ -232,6 +237,7 @@ class PieceReader:
         try:
             with self.files.open(file, self._scratch_folder) as opened:
                 for row in iter_rows(opened, file.path, offsets, self.files.listing.column):
+                    is_rendered = isinstance(row, Conversation) and self._chat_template is not None
                     if isinstance(row, Conversation):
                         self.has_conversations = True
                         row = self._chat_template(row.messages) if self._chat_template else row.plain_text
@@ -242,7 +248,7 @@ class PieceReader:
                     num_rows += 1
                     num_good_rows += bool(text)
                     num_empty_rows += row == b""
-                    yield text
+                    yield text, is_rendered
         except DataUnavailable:
             raise
         except Unreadable as error:

@@ -90,6 +90,8 @@ def convert_tokenizer(folder: str) -> dict[str, bytes]:
 def try_config(config: str) -> tuple[Architecture, Architecture]:
     """Describe a model, and the same one with only its first layers. This allocates no tensors."""
     values = json.loads(config)
+    if "model_type" not in values:
+        raise InvalidData("it has no model_type, so it is not a model of transformers. To continue a run, use --from.")
     if values.get("model_type") not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
         name = f"{values.get('model_type')!r:.60}"
         raise InvalidData(f"{name} is no causal language model of transformers {transformers.__version__}.")

@@ -159,6 +159,8 @@ class TransformersFamily(Family):
             "model_input_names": ["input_ids", "attention_mask"],
             **tokens,
         }
+        if self.architecture.context_length:
+            tokenizer_config["model_max_length"] = self.architecture.context_length
         if self.chat_template is not None:
             (out / CHAT_TEMPLATE).write_bytes(self.files[CHAT_TEMPLATE])
         require_memory(4 * self.num_parameters, "this model")
