@@ -62,7 +62,7 @@ def test_layouts_of_conversations_and_rejected_rows(tmp_path: Path) -> None:
         DocumentStream(write_rows(path, [openai, rejected, rejected]), chat_template=template)
 
 
-@pytest.mark.parametrize("num_rows", [3, 100])
+@pytest.mark.parametrize("num_rows", [1, 100])
 def test_small_dataset_keeps_its_conversations_whole(tmp_path: Path, num_rows: int) -> None:
     rows = [[{"role": "user", "content": f"question {index} " * 20}] for index in range(num_rows)]
     path = write_rows(tmp_path / "chats.jsonl", rows)
