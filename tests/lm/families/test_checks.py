@@ -19,6 +19,7 @@ from spikemesh import Family
 from spikemesh.errors import ModelMismatch
 from spikemesh.lm.checks import check_family
 from spikemesh.lm.create import create_run
+from spikemesh.lm.family import build_module, load_module
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.registry import read_family
