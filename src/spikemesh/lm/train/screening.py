@@ -21,8 +21,12 @@ from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.system.memory import release_freed_memory
 
 Losses = npt.NDArray[np.float64]
+
+MIN_RELEASING_PARAMETERS = 1 << 23
+"""The activations of a smaller model take too little memory to be worth returning to the OS after each batch."""
 
 
 class Screener:
@@ -66,6 +70,9 @@ class Screener:
             return ParameterVector({name: _get_gradient(values) for name, values in model.module.named_parameters()})
         finally:
             model.module.zero_grad()
+            # The next batch may close in another thread, which cannot reuse what the heap of this one keeps.
+            if self._family.num_parameters >= MIN_RELEASING_PARAMETERS:
+                release_freed_memory()
 
     def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
         """Return the losses [S] of several weights [A] on the same sample. The mean of each is in nats per byte."""

@@ -46,6 +46,12 @@ def keep_freed_memory(max_block_bytes: int = 1 << 30) -> bool:
     return bool(avoids_mmap and mallopt(_M_TRIM_THRESHOLD, -1) and mallopt(_M_ARENA_MAX, 1))
 
 
+def release_freed_memory() -> None:
+    """Return the free parts of all heaps to the OS, if the C library is glibc."""
+    if (malloc_trim := find_libc_function("malloc_trim")) is not None:
+        malloc_trim(0)
+
+
 def request_huge_pages(address: int, num_bytes: int) -> None:
     """Ask Linux to use huge (2 MiB) pages for a buffer. Only pages that lie entirely within the buffer are affected.
 
