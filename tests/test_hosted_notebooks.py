@@ -27,6 +27,7 @@ PREINSTALLED = {
     "fsspec": ("2025.3.0", "2025.12.0"),
     "huggingface_hub": ("1.4.1", "1.33.0"),
     "iroh": (None, None),
+    "jinja2": ("3.1.6", "3.1.6"),  # The first is inferred from the date of that release.
     "lazy-loader": ("0.4", "0.6"),
     "matplotlib": ("3.10.0", "3.10.0"),
     "msgspec": (None, None),
