@@ -22,7 +22,7 @@ from benchmarks.swarm.speedup_parts.setups import SPIKING
 
 ATTACKS = SIMPLE_ATTACKS | ADAPTIVE_ATTACKS
 TWO_GUESTS = replace(GUESTS, workers=2, sealers=1)
-WORST_ATTACKS = ("dilution", "steady_drift")
+WORST_ATTACKS = ("replays", "dilution", "steady_drift")
 
 
 def train_under_attack(run: SwarmRun, books: Path, attack: type[Attack], num_keys: int) -> dict[str, Any]:

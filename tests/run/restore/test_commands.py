@@ -171,8 +171,9 @@ def test_a_restore_point_can_be_used_like_a_model_file(template: PoisonedRun, tm
     sample = tmp_path / "sample.txt"
     sample.write_text("import os\n" * 20)
     loss = spikemesh.evaluate(point.path, sample).bits_per_byte
-    assert loss == spikemesh.evaluate(out, sample).bits_per_byte
-    assert loss != spikemesh.evaluate(template.path, sample).bits_per_byte
+    # The C runtime scores the file, and rounds differently than the torch module.
+    assert loss == pytest.approx(spikemesh.evaluate(out, sample).bits_per_byte, rel=1e-3)
+    assert loss != pytest.approx(spikemesh.evaluate(template.path, sample).bits_per_byte, rel=1e-2)
 
 
 def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, tmp_path: Path, run: Run) -> None:

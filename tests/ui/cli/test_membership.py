@@ -92,7 +92,7 @@ def test_failed_init_leaves_no_admin_key(
         assert any(keys.iterdir())
         raise error
 
-    monkeypatch.setattr(spikemesh.lm.create, "store_initial_weights", fail)
+    monkeypatch.setattr(spikemesh.lm.create, "write_weights_blob", fail)
     with pytest.raises(type(error)):
         create_tiny_run(tmp_path / "run", text)
     assert not any(keys.iterdir()) and not (tmp_path / "run").exists()
