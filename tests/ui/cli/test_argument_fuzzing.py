@@ -264,7 +264,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.ui.cli.commands.doctor.bench.run_in_process", refuse)
     patch.setattr("spikemesh.ui.demo.runner.create_run", refuse)
     patch.setattr(spikemesh.models.spiking.inference, "sample", sample_one_byte)
-    patch.setattr(spikemesh.lm.create, "store_initial_weights", lambda store, *_, **__: store.blobs.put(b"start"))
+    patch.setattr(spikemesh.lm.create, "write_weights_blob", lambda store, *_, **__: store.blobs.put(b"start"))
     patch.setattr(spikemesh.run.create, "_upload_to_buckets", nothing)
 
 
