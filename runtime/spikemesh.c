@@ -575,7 +575,7 @@ static void step_fast_weights(FastWeights *head, const float *inputs, bool has_w
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// The copy head raises the logits of the document's recent tokens. models/spiking/layers/copy_head.py has the equations.
+// The copy head raises the logits of the document's recent tokens. layers/copy_head.py has the equations.
 
 #define MAX_COPY_EXPONENT 30.0f  // Limiting both exponentials to this keeps their product finite.
 #define MIN_VOTE 1e-20f          // No vote is smaller, so a total of 0 means that a token has not been listed yet.

@@ -1,5 +1,6 @@
 // Python bindings of the C runtime (runtime/spikemesh.h), which runs the spiking model one token at a time.
-// models/spiking/inference/runtime.py and lm/tokenizer wrap them. A `Session` is one open model with the neuron state of one text.
+// models/spiking/inference/runtime.py and lm/tokenizer wrap them. A `Session` is one open model with the neuron state
+// of one text.
 #include <algorithm>
 
 #include "../arrays.hpp"
