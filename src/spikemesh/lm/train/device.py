@@ -64,8 +64,8 @@ def plan_training(
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
-        scores_model: Whether to leave room for the copy of the model with which a sealer scores the validation set.
-        screens_guests: Whether to leave room for the copy with which it screens updates (see `plan_screening`).
+        scores_model: Whether to reserve memory for the copy of the model with which a sealer scores the validation set.
+        screens_guests: Whether to reserve memory for the copy with which it screens updates (see `plan_screening`).
         allow_fused: Whether to use the fused kernels where they work.
 
     Raises:

@@ -72,7 +72,7 @@ class SentUpdates:
     def credit(self, num_credited: int, max_seq: int, weight: float = 1.0) -> None:
         """Note that the run's pools hold `num_credited` updates of this guest, and list it up to `max_seq`.
 
-        With a negligible `weight` in the newest pool, the user is told that the new ones do not count. The guest still
+        With a negligible `weight` in the newest pool, the new updates are reported as unused. The guest still
         keeps its sealer and trains, because this also happens to a very fast card, which adds more than any other.
         """
         num_new = max(0, num_credited - self._num_credited)
