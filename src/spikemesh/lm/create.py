@@ -41,7 +41,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
 from spikemesh.swarm.store import Store
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes
+from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_spans
 from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -260,11 +260,7 @@ def write_weights_blob(store: Store, family: Family, tensors: NamedTensors, prog
     """Write each named tensor to its place in the flat parameter vector, and return the hash of the blob."""
     specs = family.tensors
     file = TensorFileLayout.from_shapes(get_initial_shapes(specs))
-    starts = {}
-    end = 0
-    for spec in specs:
-        starts[spec.name] = end
-        end += spec.num_coordinates
+    starts = {spec.name: span.start for spec, span in iter_spans(specs)}
     missing = {spec.name: spec.shape for spec in specs}
     with store.blobs.writing(file.num_bytes) as blob:
         blob.write(0, file.header)

@@ -21,7 +21,7 @@ from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, MAX_VOCAB_SIZE, TextTokenize
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
 from spikemesh.utils.config import BaseConfig
-from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, is_finite
+from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, is_finite, iter_spans
 from spikemesh.utils.files.capacity import require_memory
 
 if TYPE_CHECKING:
@@ -286,13 +286,10 @@ def describe_size(family: Family) -> str:
 def list_lr_multipliers(family: Family, train: TrainConfig) -> list[LrMultiplier]:
     """Return the relative learning rate of each tensor of the flat parameter vector."""
     multipliers = []
-    start = 0
-    for tensor in family.tensors:
-        stop = start + tensor.num_coordinates
+    for tensor, span in iter_spans(family.tensors):
         # A guest sends only signs, which cannot say that a weight has not changed.
         factor = 0.0 if tensor.name in family.frozen_names else family.get_param_group(tensor, train).lr_multiplier
-        multipliers.append(LrMultiplier(slice(start, stop), factor))
-        start = stop
+        multipliers.append(LrMultiplier(span, factor))
     return multipliers
 
 

@@ -30,6 +30,7 @@ from spikemesh.lm.registry import (
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.coordinates import iter_spans
 
 if TYPE_CHECKING:
     from spikemesh.lm.train.step import DeviceModel
@@ -55,10 +56,8 @@ def _draw_bytes(name: str, size: int) -> npt.NDArray[np.uint8]:
 def make_reference_weights(family: Family) -> Floats:
     """Return weights [A] under which signals keep a size of about 1."""
     theta = np.empty(family.num_parameters, np.float32)
-    start = 0
-    for tensor in family.tensors:
-        values = theta[start : start + tensor.num_coordinates]
-        start += tensor.num_coordinates
+    for tensor, span in iter_spans(family.tensors):
+        values = theta[span]
         values[:] = _draw_bytes(tensor.name, len(values))
         values /= 255
         values -= 0.5

@@ -15,6 +15,7 @@ from spikemesh.utils.coordinates.table import (
     BufferSpec,
     TensorSpec,
     get_initial_shapes,
+    iter_spans,
 )
 from spikemesh.utils.coordinates.vector import (
     TILE_COORDINATES,
@@ -43,6 +44,7 @@ __all__ = [
     "find_chunk_bounds",
     "get_initial_shapes",
     "is_finite",
+    "iter_spans",
     "iter_tiles",
     "multiply_by_lr",
 ]

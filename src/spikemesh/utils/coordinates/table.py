@@ -10,7 +10,7 @@ trainable and appear in the vector. A tensor without a mask appears in full.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -76,6 +76,14 @@ class BufferSpec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     @property
     def num_bytes(self) -> int:
         return math.prod(self.shape) * self.numpy_dtype.itemsize
+
+
+def iter_spans(tensors: Sequence[TensorSpec]) -> Iterator[tuple[TensorSpec, slice]]:
+    """Yield each tensor with its slice of the flat parameter vector."""
+    start = 0
+    for tensor in tensors:
+        yield tensor, slice(start, start + tensor.num_coordinates)
+        start += tensor.num_coordinates
 
 
 def get_initial_shapes(

@@ -27,6 +27,7 @@ from spikemesh.models.spiking.model.quantization import (
     name_arrays,
     quantize_tensor,
 )
+from spikemesh.utils.coordinates import iter_spans
 from spikemesh.utils.files.capacity import require_memory
 
 Floats = npt.NDArray[np.float32]
@@ -68,13 +69,8 @@ class ModelWeights(NamedTuple):
     @classmethod
     def from_flat(cls, config: ModelConfig, theta: Floats) -> ModelWeights:
         """Split a flat parameter vector into tensors, without copying it."""
-        tensors = {}
-        start = 0
-        for spec in config.layout.tensor_specs():
-            stop = start + spec.num_coordinates
-            tensors[spec.name] = theta[start:stop].reshape(spec.shape)
-            start = stop
-        return cls(config, tensors)
+        spans = iter_spans(config.layout.tensor_specs())
+        return cls(config, {spec.name: theta[span].reshape(spec.shape) for spec, span in spans})
 
     @property
     def weight_format(self) -> WeightFormat:
