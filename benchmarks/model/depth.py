@@ -23,7 +23,7 @@ from benchmarks.model.support.short_training import on_cpu, prepare_task, train
 from spikemesh.lm.family import describe_size
 from spikemesh.lm.presets import Preset, build_preset, load_preset
 from spikemesh.lm.train import evaluate_loss
-from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.model import SpikingLM, initialize, measure_spike_rates
 from spikemesh.utils.system.memory import keep_freed_memory, peak_rss_bytes
 from spikemesh.utils.units import nats_to_bits
@@ -107,7 +107,7 @@ def measure_preset(preset: Preset) -> dict[str, Any]:
     model, result = measure_training(preset, PRESET_HELD_OUT_BYTES, freeze_blocks=False)
     session = Runtime(model.to_weights()).new_session()
     start_s = time.process_time()
-    text = generate(session, PROMPT, num_bytes=NUM_GENERATED_BYTES)
+    text = bytes(sample(session, PROMPT, num_bytes=NUM_GENERATED_BYTES))
     seconds = time.process_time() - start_s
     result["tokens_per_s"] = session.statistics.num_steps / seconds
     result["bytes_per_s"] = (len(PROMPT) + len(text)) / seconds

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import spikemesh
 from spikemesh.errors import ModelMismatch
 from spikemesh.lm.presets import load_preset
-from spikemesh.models.loading import read_model_config
+from spikemesh.lm.registry import read_family
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.files import write_file_atomic
 
@@ -18,9 +18,9 @@ from spikemesh.utils.files import write_file_atomic
 def test_genesis_whose_tensors_do_not_match_its_config_is_rejected(tmp_path: Path) -> None:
     spikemesh.create(tmp_path, preset="tiny")
     genesis = RunFolder(tmp_path).read_genesis()
-    assert read_model_config(genesis) == load_preset("tiny").model
+    assert read_family(genesis).config == load_preset("tiny").model
     with pytest.raises(ModelMismatch, match="tensor layout does not match"):
-        read_model_config(replace(genesis, model={**genesis.model, "density": 0.5}))
+        read_family(replace(genesis, model={**genesis.model, "density": 0.5}))
 
 
 def test_failed_streamed_write_keeps_the_old_file(tmp_path: Path) -> None:

@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING
 from spikemesh.errors import ModelMismatch, TicketError, require_extras
 from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.run.config.parsing import suggest_run_folder
-from spikemesh.swarm.crdt import Genesis
 
 if TYPE_CHECKING:
     from torch import nn
 
     from spikemesh.lm.family import Family
     from spikemesh.lm.train.step import DeviceModel
-    from spikemesh.models.spiking.model import ModelConfig, ModelWeights
+    from spikemesh.models.spiking.model import ModelWeights
     from spikemesh.models.spiking.model.quantization import WeightFormat
     from spikemesh.run.folder import RunFolder
     from spikemesh.run.merged_weights import MergedWeights
@@ -32,22 +31,6 @@ log = logging.getLogger(__name__)
 
 ARCHITECTURE = "spiking"
 """`Genesis.architecture` of a run that trains the spiking language model."""
-
-
-def read_model_config(genesis: Genesis) -> ModelConfig:
-    """Return a run's model config.
-
-    Raises:
-        ModelMismatch: If the run does not train the spiking model.
-        InvalidData: If this version of spikemesh cannot build the model.
-    """
-    from spikemesh.lm.registry import read_family
-    from spikemesh.models.spiking.family import SpikingFamily
-
-    family = read_family(genesis)
-    if not isinstance(family, SpikingFamily):
-        raise ModelMismatch(f"this needs one of spikemesh's own spiking models, but the run's family is {family.name}.")
-    return family.config
 
 
 def is_run_folder(source: Path) -> bool:
@@ -101,7 +84,10 @@ class SavedModel:
 
         if self.genesis is None:
             return read_model_file(find_model(self.source))
-        return ModelWeights.from_flat(read_model_config(self.genesis), self.merged.theta)
+        name = self.family.name
+        if name != ARCHITECTURE:
+            raise ModelMismatch(f"this needs one of spikemesh's own spiking models, but the run's family is {name}.")
+        return ModelWeights.from_flat(self.family.config, self.merged.theta)
 
     @cached_property
     def fits_runtime(self) -> bool:

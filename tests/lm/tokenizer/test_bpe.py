@@ -15,9 +15,10 @@ from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData
 from spikemesh.kernels import native
+from spikemesh.lm.registry import read_family
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, END_OF_TEXT, MAX_VOCAB_SIZE, Tokenizer, parse_tokenizer
 from spikemesh.lm.tokenizer.bpe import MAX_TOKEN_BYTES
-from spikemesh.models.loading import ARCHITECTURE, read_model_config
+from spikemesh.models.loading import ARCHITECTURE
 from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.model import MODEL_KEY, ModelConfig, read_model_file, write_model_file
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
@@ -114,7 +115,7 @@ def test_hostile_merges_are_refused(merges: str, tmp_path: Path) -> None:
 
     values = FULL_CONFIG.to_dict() | {"merges": merges}
     with pytest.raises(InvalidData, match="merge"):
-        read_model_config(decode_genesis(encode_genesis(replace(make_run(FULL_CONFIG), model=values))))
+        read_family(decode_genesis(encode_genesis(replace(make_run(FULL_CONFIG), model=values))))
 
     path = tmp_path / "model"
     write_model_file(path, make_weights(FULL_CONFIG))
@@ -129,7 +130,7 @@ def test_largest_vocabulary_survives_a_genesis_and_a_model_file(tmp_path: Path) 
     tokenizer = Tokenizer(islice(product(range(256), repeat=2), MAX_VOCAB_SIZE - BYTE_VOCAB_SIZE))
     config = ModelConfig(vocab_size=MAX_VOCAB_SIZE, merges=tokenizer.to_base64(), d_model=4, d_ff=4)
     deepest = config.replace(num_layers=512, fast_weight_heads=1)
-    assert read_model_config(decode_genesis(encode_genesis(make_run(deepest)))) == deepest
+    assert read_family(decode_genesis(encode_genesis(make_run(deepest)))).config == deepest
 
     write_model_file(tmp_path / "model", make_weights(config))
     weights = read_model_file(tmp_path / "model")

@@ -17,7 +17,7 @@ import torch
 from spikemesh import merge
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.models.loading import load_model_file
-from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.model import ModelConfig, initialize, write_model_file
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
 from tests.hang import HANG_S
@@ -34,8 +34,8 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Write two models that share their initial weights and differ by random noise."""
     torch.set_num_threads(1)
     folder = tmp_path_factory.mktemp("parents")
-    sample = TOKENIZER.encode(TEXT.read_bytes())[: 16 * 64].reshape(16, 64)
-    model = initialize(CONFIG, sample, seed=1)
+    tokens = TOKENIZER.encode(TEXT.read_bytes())[: 16 * 64].reshape(16, 64)
+    model = initialize(CONFIG, tokens, seed=1)
     paths = []
     start = ParameterVector(model)[:]
     for number in range(2):
@@ -53,8 +53,8 @@ def merged(parents: list[Path], tmp_path: Path) -> Path:
 
 
 def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
-    expected = generate(
-        Runtime(load_model_file(parents[0]).to_weights()), b"class ", num_bytes=30, temperature=0.7, seed=3
+    expected = bytes(
+        sample(Runtime(load_model_file(parents[0]).to_weights()), b"class ", num_bytes=30, temperature=0.7, seed=3)
     )
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3", "--json")
     assert code == 0

@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from docs.playground import build
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.models.spiking.inference import Runtime, generate, score_documents
+from spikemesh.models.spiking.inference import Runtime, sample, score_documents
 from spikemesh.models.spiking.inference.runtime import Sampler
 from spikemesh.models.spiking.inference.sampling import start_text
 from spikemesh.models.spiking.inference.watch import watch
@@ -61,7 +61,7 @@ def assert_shows_native_text(page: Page, path: Path, prompt: str = PROMPT, **opt
     """Check the finished text, in which unprintable characters are replaced."""
     shown = wait_for_text(page)
     options = {"temperature": 0.7, "seed": 0} | options
-    generated = generate(load_runtime(path), prompt.encode(), num_bytes=900, **options).decode()
+    generated = bytes(sample(load_runtime(path), prompt.encode(), num_bytes=900, **options)).decode()
     expected = "".join(
         "\ufffd" if unicodedata.category(character) in ("Cc", "Cf") and character not in "\t\n\r" else character
         for character in prompt + generated

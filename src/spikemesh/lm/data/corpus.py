@@ -76,7 +76,6 @@ class Corpus:
         *,
         min_bytes: int = 0,
         chat_template: ChatTemplate | None = None,
-        first_piece: int = 0,
         skipped: Mapping[str, str] = {},
         progress: Progress = SILENT,
     ) -> Corpus:
@@ -84,7 +83,6 @@ class Corpus:
 
         Args:
             min_bytes: The least training text to read, if the dataset has that much.
-            first_piece: Any number, which selects the pieces.
             skipped: The files that were left out of the listing, with the reason for each.
 
         Raises:
@@ -92,14 +90,14 @@ class Corpus:
         """
         progress.begin("sampling the dataset", 0)
         reader = PieceReader(files, chat_template=chat_template)
-        sample = _read_sample(reader, min_bytes, SAMPLE_PIECES, first_piece)
+        sample = _read_sample(reader, min_bytes, SAMPLE_PIECES)
         train = [part for document in sample.documents for part in reader.get_training_text(document)]
         train_text = ConcatenatedText(train)
         reasons = reader.skipped.describe()
         held_out = sample.documents
         if files.listing.validation:
             validation_reader = PieceReader(files, chat_template=chat_template, is_validation=True)
-            held_out = _read_sample(validation_reader, 0, VALIDATION_PIECES, first_piece).documents
+            held_out = _read_sample(validation_reader, 0, VALIDATION_PIECES).documents
             reasons |= validation_reader.skipped.describe()
         return cls(
             listing=files.listing,
@@ -128,10 +126,8 @@ class _Sample(NamedTuple):
     num_dataset_bytes: int
 
 
-def _read_sample(reader: PieceReader, min_bytes: int, num_pieces: int, first_piece: int) -> _Sample:
+def _read_sample(reader: PieceReader, min_bytes: int, num_pieces: int) -> _Sample:
     num_all_pieces = len(reader.table)
-    if num_all_pieces <= num_pieces:  # All pieces are read, so the result should not depend on `first_piece`.
-        first_piece = 0
     # A stride that is coprime to the number of pieces visits each of them, and this one spreads the visits evenly.
     stride = round(num_all_pieces / GOLDEN_RATIO)
     while math.gcd(stride, num_all_pieces) != 1:
@@ -141,7 +137,7 @@ def _read_sample(reader: PieceReader, min_bytes: int, num_pieces: int, first_pie
     num_kept_bytes = 0
     piece_sizes = list[int]()
     while len(piece_sizes) < num_all_pieces:
-        index = (first_piece + len(piece_sizes) * stride) % num_all_pieces
+        index = len(piece_sizes) * stride % num_all_pieces
         piece_bytes = 0
         for number, document in enumerate(reader.iter_documents(index)):
             if piece_bytes < MAX_SAMPLED_PIECE_BYTES and number < MAX_SAMPLED_PIECE_DOCUMENTS:
@@ -181,7 +177,7 @@ class DocumentStream:
         self._files = _open_own(listing)
         self._chat_template = chat_template
         self._reader = PieceReader(self._files, chat_template=self._chat_template)
-        self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES, 0).num_dataset_bytes
+        self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES).num_dataset_bytes
 
     def __iter__(self) -> Iterator[bytes]:
         self._reader = PieceReader(self._files, chat_template=self._chat_template)

@@ -21,7 +21,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import TrainConfig, evaluate_loss
 from spikemesh.lm.train.step import Batch, TrainingStep
-from spikemesh.models.spiking.inference import Runtime, generate, score_documents
+from spikemesh.models.spiking.inference import Runtime, sample, score_documents
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.layers.copy_head import CopyHead
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM, initialize
@@ -91,7 +91,7 @@ def test_instruction_sets_are_bit_identical(variant: str, weight_format: WeightF
         with using(name):
             session = runtime.new_session()
         logits = b"".join(session.step(byte).tobytes() for byte in TEXT[:100].tobytes())
-        results.add((logits, session.score(TEXT[100:110]), generate(session, b" ti", num_bytes=20)))
+        results.add((logits, session.score(TEXT[100:110]), bytes(sample(session, b" ti", num_bytes=20))))
     assert len(results) == 1
 
 
@@ -271,7 +271,7 @@ def test_sessions_in_threads_are_independent(weights: ModelWeights) -> None:
     seeds = range(8)
 
     def write(seed: int) -> bytes:
-        return generate(runtime, b"class ", num_bytes=150, temperature=1.0, seed=seed)
+        return bytes(sample(runtime, b"class ", num_bytes=150, temperature=1.0, seed=seed))
 
     expected = [write(seed) for seed in seeds]
     with ThreadPoolExecutor(4) as pool:
@@ -352,11 +352,11 @@ def test_runtime_runs_without_torch_and_tokenizers() -> None:
         "import sys\n"
         "sys.modules['torch'] = sys.modules['tokenizers'] = None\n"
         "import numpy as np\n"
-        "from spikemesh.models.spiking.inference import Runtime, generate\n"
+        "from spikemesh.models.spiking.inference import Runtime, sample\n"
         "from spikemesh.models.spiking.model import ModelConfig, ModelWeights\n"
         f"config = ModelConfig(d_model=32, d_ff=4, **{WITH_MERGES})\n"
         "tensors = {name: np.ones(shape, np.float32) for name, shape in config.layout.compact_shapes.items()}\n"
-        "assert len(generate(Runtime(ModelWeights(config, tensors)), b'a', num_bytes=3, temperature=0)) == 3\n"
+        "assert len(bytes(sample(Runtime(ModelWeights(config, tensors)), b'a', num_bytes=3, temperature=0))) == 3\n"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
     assert result.returncode == 0, result.stderr

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from spikemesh.lm.sampling import truncate_at_stop
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
-from spikemesh.models.spiking.inference import Runtime, generate, sample
+from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.inference.runtime import Sampler
 from spikemesh.models.spiking.inference.sampling import continue_text, start_text
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
@@ -42,11 +42,11 @@ def runtime() -> Runtime:
 
 
 def test_same_seed_gives_same_text(runtime: Runtime) -> None:
-    first = generate(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1)
+    first = bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1))
     assert 37 <= len(first) <= 40
-    assert first == generate(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1)
-    assert first != generate(runtime, b"def ", num_bytes=40, temperature=1.0, seed=2)
-    assert 3 <= len(generate(runtime, b"", num_bytes=6)) <= 6
+    assert first == bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1))
+    assert first != bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=2))
+    assert 3 <= len(bytes(sample(runtime, b"", num_bytes=6))) <= 6
 
 
 @pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"a\xe6", b"\xed", b"\xf4"])
@@ -56,7 +56,7 @@ def test_output_is_valid_utf8(prompt: bytes) -> None:
     logits[[TOKENIZER.token_bytes.index(token) for token in CUT_CHARACTERS]] = 3
     logits[END_OF_TEXT] = -99
     runtime = Runtime(make_constant_model(TOKENIZER, logits))
-    texts = [generate(runtime, prompt, num_bytes=50, seed=seed) for seed in range(80)]
+    texts = [bytes(sample(runtime, prompt, num_bytes=50, seed=seed)) for seed in range(80)]
     assert {len(text) for text in texts} == {47, 48, 49, 50}
     assert {len(character.encode()) for text in texts for character in (prompt + text).decode()} >= {2, 3, 4}
     assert any("春".encode() + b"\xe7" in text for text in texts)
@@ -66,8 +66,8 @@ def test_text_ends_at_the_end_of_text_token_but_not_within_a_character() -> None
     logits = np.zeros(len(TOKENIZER))
     logits[END_OF_TEXT] = 30
     runtime = Runtime(make_constant_model(TOKENIZER, logits))
-    assert generate(runtime, b"", num_bytes=50) == generate(runtime, b"a time.", num_bytes=50) == b""
-    assert len((b"\xf1" + generate(runtime, b"\xf1", num_bytes=50, temperature=0)).decode()) == 1
+    assert bytes(sample(runtime, b"", num_bytes=50)) == bytes(sample(runtime, b"a time.", num_bytes=50)) == b""
+    assert len((b"\xf1" + bytes(sample(runtime, b"\xf1", num_bytes=50, temperature=0))).decode()) == 1
 
 
 @pytest.mark.parametrize("options", [{"temperature": 0}, {"temperature": 1}, {"temperature": 1, "top_k": 3}])
@@ -112,7 +112,7 @@ def test_prompt_may_end_anywhere(tokens: tuple[bytes, ...]) -> None:
     runtime = Runtime(make_reciting_model(tokenizer, dict(pairwise([b"", *tokens, b""]))))
     sentence = b"".join(tokens)
     for end in range(len(sentence) + 1):
-        assert generate(runtime, sentence[:end], num_bytes=50) == sentence[end:]
+        assert bytes(sample(runtime, sentence[:end], num_bytes=50)) == sentence[end:]
 
 
 def test_model_without_merges_reads_the_whole_prompt() -> None:

@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.inference.watch import MAX_BYTES, SpikeTrace, watch
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights
 from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
@@ -33,7 +33,7 @@ def trace(model: ModelWeights) -> SpikeTrace:
 @pytest.mark.parametrize(("temperature", "prompt"), [(0, PROMPT), (1.0, PROMPT), (1.0, b""), (1.0, b"def na")])
 def test_watch_generates_same_text_as_generate(model: ModelWeights, temperature: float, prompt: bytes) -> None:
     result = watch(model, prompt, num_bytes=30, temperature=temperature, seed=5)
-    generated = generate(Runtime(model), prompt, num_bytes=30, temperature=temperature, seed=5)
+    generated = bytes(sample(Runtime(model), prompt, num_bytes=30, temperature=temperature, seed=5))
     assert result.text[result.prompt_length :] == generated
     assert result.text[: result.prompt_length] == prompt
 

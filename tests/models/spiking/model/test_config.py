@@ -15,7 +15,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.step import Batch, TrainingStep
-from spikemesh.models.spiking.inference import Runtime, generate
+from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize, read_model_file
 from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG, LIF_CONFIG
@@ -57,7 +57,7 @@ def test_pure_lif_network(tokens: npt.NDArray[np.int64], tmp_path: Path) -> None
     assert loaded.config == config
     np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
 
-    text = b"def " + generate(Runtime(read_model_file(path)), b"def ", num_bytes=20, temperature=0)
+    text = b"def " + bytes(sample(Runtime(read_model_file(path)), b"def ", num_bytes=20, temperature=0))
     logits, _ = model(torch.tensor([[END_OF_TEXT, *text[:-1]]]))
     assert bytes(logits[0, 4:].argmax(1).tolist()) == text[4:]
 

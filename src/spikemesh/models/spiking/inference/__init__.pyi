@@ -1,5 +1,5 @@
 from .runtime import Runtime, Session
-from .sampling import generate, sample
+from .sampling import sample
 from .scoring import score_documents
 
-__all__ = ["Runtime", "Session", "generate", "sample", "score_documents"]
+__all__ = ["Runtime", "Session", "sample", "score_documents"]

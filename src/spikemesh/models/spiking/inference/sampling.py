@@ -81,10 +81,3 @@ def continue_text(session: Session, sampler: Sampler, num_bytes: int) -> Iterato
                 return
         num_remaining -= len(new)
         yield SampledToken(token, new)
-
-
-def generate(
-    model: Runtime | Session, prompt: bytes, *, num_bytes: int, temperature: float = 0.8, seed: int = 0
-) -> bytes:
-    """Return the output of `sample` as one byte string, without the prompt."""
-    return bytes(sample(model, prompt, num_bytes=num_bytes, temperature=temperature, seed=seed))
