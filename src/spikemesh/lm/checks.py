@@ -23,7 +23,7 @@ from spikemesh.lm.family import Family
 from spikemesh.lm.reference import SEQ_LEN, losses_agree, make_reference_model, make_reference_tokens
 from spikemesh.lm.registry import BUILT_IN, DEFAULT_FAMILY, explain_errors
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
-from spikemesh.lm.train.modules import seeded
+from spikemesh.lm.train.modules import reset_rows, seeded
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep, next_token_nats
 
 NUM_TRIAL_STEPS = 4
@@ -199,7 +199,7 @@ def _check_recurrence(model: DeviceModel, tokens: Tensor) -> None:
         _, state = next_token_nats(forward, tokens[:, : middle + 1])
         assert state is not None
         continued, _ = next_token_nats(forward, tokens[:, middle:], state)
-        restarted, _ = next_token_nats(forward, tokens, state.reset_rows(torch.ones(len(tokens), dtype=torch.bool)))
+        restarted, _ = next_token_nats(forward, tokens, reset_rows(state, torch.ones(len(tokens), dtype=torch.bool)))
     if not losses_agree(continued.numpy(), expected[:, middle:].numpy()):
         raise ModelMismatch("the module's state is incomplete: it reads a text in two parts differently than in one.")
     if not losses_agree(restarted.numpy(), expected.numpy()):

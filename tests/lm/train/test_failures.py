@@ -60,11 +60,11 @@ def test_gradient_and_carried_state_do_not_depend_on_the_plan(
     model = make_trainer().model
     resets = torch.tensor([False, True, False, True, False])
     with torch.no_grad():
-        batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1])
+        batch = Batch(make_batch(text), resets, model(make_batch(text, 900))[1].to_tensors())
     results = []
     for plan in (DevicePlan(micro_batch=5), DevicePlan(micro_batch=micro_batch, checkpointing=checkpointing)):
         loss, state = on_device(model, plan).accumulate_gradients(batch)
-        results.append((loss, get_gradient(model), vars(state)))
+        results.append((loss, get_gradient(model), state))
     torch.testing.assert_close(*results, atol=1e-5, rtol=1e-4)
 
 
@@ -75,6 +75,8 @@ def test_bf16_on_a_cpu_still_uses_the_compiled_neurons(
     forward = compiled.lif_forward
     monkeypatch.setattr(compiled, "lif_forward", lambda *args, **kwargs: calls.append(forward(*args, **kwargs)))
     trainer = make_trainer(plan=DevicePlan(precision="bf16", micro_batch=4))
+    trainer.train(1, 0.5)  # The first call in a process also compares the kernel with the torch code.
+    calls.clear()
     trainer.train(1, 0.5)
     assert len(calls) == len(trainer.model.config.layout.populations)
 

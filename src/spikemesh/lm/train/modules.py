@@ -6,10 +6,9 @@ Shape letters: B is the batch size, L the sequence length and V the vocabulary's
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any, Protocol, Self
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,57 +18,29 @@ MODULE_LOCK = threading.RLock()
 """A node trains, screens and scores separate modules in separate threads. But libraries share state between modules:
 `snntorch.utils.reset` clears the neurons of all of them, and fails if one is still being built."""
 
+RecurrentState = list[Tensor]
+"""What a model carries between sequences. Each tensor has the batch as its first axis, and is zero for a new text."""
 
-class RecurrentState(Protocol):
-    """What a recurrent model carries from one sequence to the next, for a batch of texts."""
-
-    def reset_rows(self, rows: Tensor) -> Self:
-        """Return a copy in which the rows of the boolean mask [B] start a new text."""
-
-    def select_rows(self, rows: slice) -> Self: ...
-
-    def concat(self, states: Sequence[Self]) -> Self:
-        """Join the states of several batches. This inverts `select_rows`."""
-
-    def detach(self) -> Self: ...
-
-
-Forward = Callable[[Tensor, Any], tuple[Tensor, RecurrentState | None]]
+Forward = Callable[[Tensor, RecurrentState | None], tuple[Tensor, RecurrentState | None]]
 """Maps tokens [B, L] and a state or None to logits [B, L, V] and the next state. Only a recurrent model has one."""
-
-
-@dataclass(frozen=True)
-class TensorState:
-    """A `RecurrentState` whose tensors have the batch as their first axis, and are zero at the start of a text."""
-
-    tensors: Sequence[Tensor]
-
-    def reset_rows(self, rows: Tensor) -> TensorState:
-        return TensorState([values.masked_fill(rows.view(-1, *[1] * (values.ndim - 1)), 0) for values in self.tensors])
-
-    def select_rows(self, rows: slice) -> TensorState:
-        return TensorState([values[rows] for values in self.tensors])
-
-    @staticmethod
-    def concat(states: Sequence[TensorState]) -> TensorState:
-        corresponding = zip(*(state.tensors for state in states), strict=True)
-        return TensorState([torch.cat(tensors) for tensors in corresponding])
-
-    def detach(self) -> TensorState:
-        return TensorState([values.detach() for values in self.tensors])
 
 
 def make_forward(module: nn.Module, *, is_recurrent: bool) -> Forward:
     """Adapt a module that follows the conventions of `Family.build`."""
 
-    def forward(tokens: Tensor, state: TensorState | None) -> tuple[Tensor, TensorState | None]:
+    def forward(tokens: Tensor, state: RecurrentState | None) -> tuple[Tensor, RecurrentState | None]:
         with MODULE_LOCK:
             if not is_recurrent:
                 return module(tokens), None
-            logits, tensors = module(tokens, None if state is None else list(state.tensors))
-        return logits, TensorState(tensors)
+            logits, tensors = module(tokens, None if state is None else list(state))
+        return logits, list(tensors)
 
     return forward
+
+
+def reset_rows(state: RecurrentState, rows: Tensor) -> RecurrentState:
+    """Return a copy of `state` in which the rows of the boolean mask [B] start a new text."""
+    return [values.masked_fill(rows.view(-1, *[1] * (values.ndim - 1)), 0) for values in state]
 
 
 @contextmanager

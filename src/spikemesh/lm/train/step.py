@@ -30,7 +30,7 @@ from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.lm.train.failures import MEMORY_HINT, LossScale, explain_out_of_memory, is_out_of_memory
-from spikemesh.lm.train.modules import Forward, RecurrentState
+from spikemesh.lm.train.modules import Forward, RecurrentState, reset_rows
 from spikemesh.lm.train.optimizer import InnerOptimizer, group_parameters
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -53,7 +53,8 @@ class Batch(NamedTuple):
 
     def select_rows(self, rows: slice) -> Batch:
         resets = None if self.resets is None else self.resets[rows]
-        return Batch(self.tokens[rows], resets, None if self.state is None else self.state.select_rows(rows))
+        state = None if self.state is None else [values[rows] for values in self.state]
+        return Batch(self.tokens[rows], resets, state)
 
 
 class TrainingStep:
@@ -187,15 +188,16 @@ class DeviceModel:
         for start in range(0, len(batch.tokens), self.plan.micro_batch):
             tokens, resets, state = batch.select_rows(slice(start, start + self.plan.micro_batch))
             if state is not None and resets is not None:
-                state = state.reset_rows(self.upload(resets))
+                state = reset_rows(state, self.upload(resets))
             with self.autocast():
                 nats, state = next_token_nats(forward, self.upload(tokens), state)
+            if state is not None and resets is not None:
+                states.append([values.detach() for values in state])
             loss = nats.mean() * (len(tokens) / len(batch.tokens))
             (loss * scale).backward()  # type: ignore[no-untyped-call]
             losses.append(loss.detach())
-            if state is not None and resets is not None:
-                states.append(state)
-        return torch.stack(losses).sum(), states[0].concat(states) if states else None
+        carried = [torch.cat(tensors) for tensors in zip(*states, strict=True)]
+        return torch.stack(losses).sum(), carried or None
 
     def compute_nats(self, sequences: Tokens) -> npt.NDArray[np.float32]:
         """Return the loss [B, L] of each token of `sequences` [B, L + 1], each of which starts a new text."""
@@ -260,7 +262,7 @@ class DeviceModel:
 def next_token_nats(
     forward: Forward, sequences: Tensor, state: RecurrentState | None = None
 ) -> tuple[Tensor, RecurrentState | None]:
-    """Return the cross-entropy [B, L] of predicting each token of `sequences` [B, L + 1], and the detached state."""
+    """Return the cross-entropy [B, L] of predicting each token of `sequences` [B, L + 1], and the next state."""
     logits, state = forward(sequences[:, :-1], state)
     targets = sequences[:, 1:]
     is_time_major = logits.stride(1) > logits.stride(0)
@@ -268,7 +270,7 @@ def next_token_nats(
         logits = logits.transpose(0, 1)
         targets = targets.T
     nats = F.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="none").view(targets.shape)
-    return nats.T if is_time_major else nats, None if state is None else state.detach()
+    return nats.T if is_time_major else nats, state
 
 
 def _wait_for(x: Tensor) -> Tensor:

@@ -21,10 +21,10 @@ from spikemesh.notices import Code, Notice
 from spikemesh.utils.coordinates import TensorSpec
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor
 
     from spikemesh.lm.data import TokenizedText
-    from spikemesh.lm.train.modules import Forward
+    from spikemesh.lm.train.modules import Forward, RecurrentState
     from spikemesh.models.spiking.model import SpikingLM
     from spikemesh.models.spiking.model.weights import Floats
 
@@ -77,13 +77,14 @@ class SpikingFamily(Family):
         return ParamGroup(multiplier, train.weight_decay, allows_muon=True, is_head=matrix.role is Role.HEAD)
 
     @contextmanager
-    def measure(self, module: nn.Module) -> Iterator[dict[str, float]]:
-        from spikemesh.models.spiking.model import SpikeMeter
+    def measure(self, module: Any) -> Iterator[dict[str, float]]:
+        from spikemesh.models.spiking.model import record_spike_rates
 
         metrics: dict[str, float] = {}
-        with SpikeMeter(module) as meter:
+        with record_spike_rates(module) as rates:
             yield metrics
-        metrics["spike_rate"] = meter.mean_rate
+        sizes = {name: module.get_submodule(name).num_neurons for name in rates}
+        metrics["spike_rate"] = sum(rates[name] * size for name, size in sizes.items()) / max(1, sum(sizes.values()))
 
     def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
         rate = metrics.get("spike_rate")
@@ -122,7 +123,13 @@ class SpikingFamily(Family):
         from spikemesh.models.spiking.model import FusedModel
 
         module.activation_checkpointing = plan.checkpointing
-        forward: Forward = FusedModel(module, DTYPES[plan.precision]) if plan.fused else module
+        model = FusedModel(module, DTYPES[plan.precision]) if plan.fused else module
+
+        def forward(tokens: Tensor, state: RecurrentState | None) -> tuple[Tensor, RecurrentState]:
+            previous = None if state is None else module.initial_state(batch_size=0).with_tensors(state)
+            logits, following = model(tokens, previous)
+            return logits, following.to_tensors()
+
         return forward
 
     def estimate_pass_bytes(self, train: TrainConfig, plan: DevicePlan) -> int:

@@ -15,7 +15,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 from spikemesh.models.spiking.family import SpikingFamily
-from spikemesh.models.spiking.model import ModelState, SpikeMeter, SpikingLM, initialize
+from spikemesh.models.spiking.model import ModelState, SpikingLM, initialize, record_spike_rates
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
 pytestmark = pytest.mark.long
@@ -36,11 +36,12 @@ def use_emulator(emulated_t4: None) -> None:
 
 def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:
     """Return all that a step computes: the loss, the gradients, the spike rates and the carried state."""
-    with SpikeMeter(model) as meter:
+    with record_spike_rates(model) as rates:
         loss, _, state = DeviceModel(SpikingFamily(model.config), model, plan).backward(batch)
-    results = {"loss": loss, "rates": torch.tensor([meter.rates[name] for name in model.config.layout.populations])}
+    results = {"loss": loss, "rates": torch.tensor([rates[name] for name in model.config.layout.populations])}
     results |= {name: values.grad for name, values in model.named_parameters()}
     if state is not None:
+        state = model.initial_state(0).with_tensors(state)
         results["last_tokens"] = state.last_tokens
         for index, layer in enumerate(state.layers):
             results |= {f"state.{index}.{name}": values for name, values in layer.items()}
@@ -58,7 +59,7 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
     model = perturb(initialize(CONFIGS[name], tokens, seed=3))
     text = torch.from_numpy(tokens[:2])
     resets = torch.tensor([False, True])
-    batch = Batch(text[:, -17:], resets, read(model, text[:, :-17]))
+    batch = Batch(text[:, -17:], resets, read(model, text[:, :-17]).to_tensors())
     plan = DevicePlan(micro_batch=2)
     expected = take_step(model, batch, plan)
     actual = take_step(model, batch, replace(plan, fused=True))

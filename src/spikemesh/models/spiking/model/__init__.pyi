@@ -6,7 +6,7 @@ from .init import initialize, iter_initial_tensors
 from .layout import Matrix, ModelLayout, Role
 from .metadata import MODEL_KEY, build_model_metadata
 from .module import ModelState, SpikingLM
-from .spike_rates import SpikeMeter, measure_spike_rates
+from .spike_rates import measure_spike_rates, record_spike_rates
 from .weights import ModelWeights
 
 __all__ = [
@@ -18,7 +18,6 @@ __all__ = [
     "ModelState",
     "ModelWeights",
     "Role",
-    "SpikeMeter",
     "SpikingLM",
     "build_model_metadata",
     "find_fused_problem",
@@ -26,5 +25,6 @@ __all__ = [
     "iter_initial_tensors",
     "measure_spike_rates",
     "read_model_file",
+    "record_spike_rates",
     "write_model_file",
 ]

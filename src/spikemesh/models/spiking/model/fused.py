@@ -50,7 +50,6 @@ class FusedModel:
     def __init__(self, model: SpikingLM, dtype: torch.dtype) -> None:
         self.config = model.config
         self.device = model.device
-        self.initial_state = model.initial_state
         self._model = model
         self._dtype = dtype
         self._blocks = [_FusedBlock(cast("Block", block), dtype) for block in model.blocks]

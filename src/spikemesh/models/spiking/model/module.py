@@ -9,7 +9,7 @@ Shapes: B batch, L tokens, V vocabulary.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Self, cast
@@ -39,36 +39,20 @@ class ModelState:
     layers: tuple[LayerState, ...] = ()
     """The state of each block, and then that of the output layer."""
 
-    def reset_rows(self, rows: Tensor) -> ModelState:
-        """Return a copy in which the batch rows selected by the boolean mask `rows` [B] have their initial state."""
-
-        def reset(tensors: list[Tensor], batch_axis: int) -> Tensor:
-            (values,) = tensors
-            fill = END_OF_TEXT if values is self.last_tokens else 0
-            return values.masked_fill(rows.view(-1, *[1] * (values.ndim - batch_axis - 1)), fill)
-
-        return _combine_states([self], reset)
-
-    def select_rows(self, rows: slice) -> ModelState:
-        """Return the state of some rows of the batch."""
-        return _combine_states([self], lambda tensors, axis: tensors[0][(slice(None),) * axis + (rows,)])
-
-    @staticmethod
-    def concat(states: Sequence[ModelState]) -> ModelState:
-        """Join the states of several batches into the state of one batch. This inverts `select_rows`."""
-        return _combine_states(states, torch.cat)
-
     def detach(self) -> ModelState:
         """Return a copy that is detached from the autograd graph, for truncated backpropagation."""
-        return _combine_states([self], lambda tensors, _: tensors[0].detach())
+        return self.with_tensors([values.detach() for values in self.to_tensors()])
 
+    def to_tensors(self) -> list[Tensor]:
+        """Return tensors that have the batch as their first axis, and are zero at the start of a text."""
+        return [self.last_tokens.T - END_OF_TEXT, *(layer[name] for layer in self.layers for name in sorted(layer))]
 
-def _combine_states(states: Sequence[ModelState], combine: Callable[[list[Tensor], int], Tensor]) -> ModelState:
-    """Build a state by calling `combine(tensors, batch axis)` on the corresponding tensors of `states`."""
-    layers = []
-    for same_layer in zip(*(state.layers for state in states), strict=True):
-        layers.append({name: combine([layer[name] for layer in same_layer], 0) for name in same_layer[0]})
-    return ModelState(combine([state.last_tokens for state in states], 1), tuple(layers))
+    def with_tensors(self, tensors: Sequence[Tensor]) -> ModelState:
+        """Invert `to_tensors`, for any batch size. Only the names of the tensors are taken from this state."""
+        remaining = iter(tensors)
+        last_tokens = next(remaining).T + END_OF_TEXT
+        layers = [{name: next(remaining) for name in sorted(layer)} for layer in self.layers]
+        return ModelState(last_tokens, tuple(layers))
 
 
 class SpikingLM(nn.Module):
