@@ -1,6 +1,6 @@
 """Autograd wrappers around the compiled (C++) CPU kernels of the neurons and the copy head.
 
-`functional.lif` and `copy_head.CopyHead` use them instead of their slower torch code whenever `has_kernels` is true.
+The torch code defines each layer. A faster kernel runs in its place only if `has_kernels` and `matches_torch` are true.
 
 The wrappers take float32 tensors and hand them to the kernels as NumPy views, without copying. Activations have the
 axes [L, B, N] and are stored in one of two orders. A *time-major* tensor is contiguous as [L, B, N], and a
@@ -11,6 +11,9 @@ Shapes: L tokens (time), B batch, N neurons.
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,17 +24,34 @@ from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels import lif_backward, lif_forward
 from spikemesh.kernels.spiking.copy_head import CopyFactors, copy_head_backward, copy_head_forward
+from spikemesh.models.spiking.layers.fused.check import Case, draw, find_problem
 from spikemesh.models.spiking.layers.memory_format import empty_like, is_feature_major, match_format, use_huge_pages
 
 FloatArray = npt.NDArray[np.float32]
+Draw = Callable[..., Tensor]
+"""Returns random values between -2 and 2, given the size of each axis."""
 
 KERNEL_DEVICES: tuple[str, ...] = ("cpu",)
 """The device types that the compiled kernels run on. Other devices use torch operations or Triton."""
+
+_comparisons: dict[object, bool] = {}  # `torch.compile` would warn about `functools.cache`.
 
 
 def has_kernels(*tensors: Tensor) -> bool:
     """Return whether the compiled kernels support all of these tensors, which must be float32 and on the CPU."""
     return all(x.device.type in KERNEL_DEVICES and x.dtype == torch.float32 for x in tensors)
+
+
+def matches_torch(list_cases: Callable[[Draw], list[Case]]) -> bool:
+    """Compare a kernel's outputs and gradients with those of its torch code, once per process. Warn if they differ."""
+    if list_cases in _comparisons:
+        return _comparisons[list_cases]
+    random = partial(draw, torch.Generator().manual_seed(0))
+    problem = find_problem(partial(list_cases, random), torch.device("cpu"), torch.float32)
+    if problem is not None:
+        message = "A kernel in %s differs from the torch code, which may have been edited. Using the slower torch code."
+        logging.getLogger(__name__).warning(message, list_cases.__module__)
+    return _comparisons.setdefault(list_cases, problem is None)
 
 
 def _as_numpy(x: Tensor) -> FloatArray:

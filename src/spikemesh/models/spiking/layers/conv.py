@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels.spiking.conv import conv_backward, conv_forward
-from spikemesh.models.spiking.layers.compiled import has_kernels
+from spikemesh.models.spiking.layers.compiled import Draw, has_kernels, matches_torch
+from spikemesh.models.spiking.layers.fused.check import Case
 
 
 class CausalConv(nn.Module):
@@ -44,17 +45,29 @@ class CausalConv(nn.Module):
 
 def causal_conv(x: Tensor, weight: Tensor, past: Tensor) -> tuple[Tensor, Tensor]:
     """Compute `CausalConv.forward` with the taps `weight`."""
+    if has_kernels(x, weight) and matches_torch(_list_cases):
+        return _run_kernel(x, weight, past)
+    return _convolve(x, weight, past)
+
+
+def _convolve(x: Tensor, weight: Tensor, past: Tensor) -> tuple[Tensor, Tensor]:
     length = len(x)
-    if has_kernels(x, weight):  # Float32 tensors on a CPU use the C++ kernel, which wants the channels outermost.
-        channels = torch.cat([past.permute(2, 1, 0), x.permute(2, 0, 1)], 1).contiguous()
-        y = _CompiledConv.apply(channels, weight)  # type: ignore[no-untyped-call]
-        return y.permute(1, 2, 0), channels[:, length:].permute(2, 1, 0).clone()
     inputs = torch.cat([past.transpose(0, 1), x])
     y = weight[:, 0] * x
     for delay in range(1, weight.shape[1]):
         y = torch.addcmul(y, weight[:, delay], inputs[-delay - length : -delay])
     # Without the copy, the state would keep the whole sequence in memory.
     return y, inputs[length:].transpose(0, 1).clone()
+
+
+def _run_kernel(x: Tensor, weight: Tensor, past: Tensor) -> tuple[Tensor, Tensor]:
+    channels = torch.cat([past.permute(2, 1, 0), x.permute(2, 0, 1)], 1).contiguous()
+    y = _CompiledConv.apply(channels, weight)  # type: ignore[no-untyped-call]
+    return y.permute(1, 2, 0), channels[:, len(x) :].permute(2, 1, 0).clone()
+
+
+def _list_cases(random: Draw) -> list[Case]:
+    return [Case("causal_conv", _run_kernel, _convolve, (random(6, 2, 8), random(8, 4), random(2, 3, 8)))]
 
 
 class _CompiledConv(torch.autograd.Function):

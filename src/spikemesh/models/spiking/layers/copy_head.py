@@ -21,15 +21,17 @@ Shapes: T context tokens, L tokens that get logits, B batch, V vocabulary, W age
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from spikemesh.lm.tokenizer import END_OF_TEXT
-from spikemesh.models.spiking.layers.compiled import CompiledCopyHead, has_kernels
+from spikemesh.models.spiking.layers.compiled import CompiledCopyHead, Draw, has_kernels, matches_torch
 from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW, MAX_COPY_EXPONENT
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
+from spikemesh.models.spiking.layers.fused.check import Case
 
 
 class Factors(NamedTuple):
@@ -64,7 +66,7 @@ class CopyHead(nn.Module):
     def forward(self, logits: Tensor, tokens: Tensor) -> Tensor:
         """Raise the `logits` [L, B, V] that a model has computed after each of the last L `tokens` [T, B]."""
         factors = self.compute_factors(len(tokens))
-        if has_kernels(logits, factors.weight):
+        if has_kernels(logits, factors.weight) and matches_torch(_list_cases):
             output: Tensor = CompiledCopyHead.apply(logits, tokens, *factors)  # type: ignore[no-untyped-call]
             return output
         outputs = []
@@ -106,6 +108,13 @@ def raise_logits(logits: Tensor, votes: Tensor, gain: Tensor, damping: Tensor) -
     """Combine `logits` and `votes` of the same shape."""
     exponents = (-damping * logits).clamp(-MAX_COPY_EXPONENT, MAX_COPY_EXPONENT)
     return logits + gain * torch.log1p(votes * exponents.exp())
+
+
+def _list_cases(random: Draw) -> list[Case]:
+    tokens = torch.tensor([[*b"spike", END_OF_TEXT, *b"a spike, spikes"]], device="cpu").T
+    inputs = random(20, 1, END_OF_TEXT + 1), tokens, *(random(size).exp() for size in (4, len(tokens), 1, 1))
+    kernel: Callable[..., Tensor] = CompiledCopyHead.apply
+    return [Case("copy_head", lambda *x: [kernel(*x)], lambda *x: [compute_copy_head(*x)], inputs)]
 
 
 def _look_back(tokens: Tensor, num_positions: int, max_age: int) -> Tensor:

@@ -41,8 +41,9 @@ from spikemesh.kernels.spiking.fast_weights import (
     fast_weights_backward,
     fast_weights_forward,
 )
-from spikemesh.models.spiking.layers.compiled import has_kernels
+from spikemesh.models.spiking.layers.compiled import Draw, has_kernels, matches_torch
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
+from spikemesh.models.spiking.layers.fused.check import Case
 from spikemesh.models.spiking.layers.memory_format import is_feature_major, to_feature_major, to_time_major
 
 CHUNK_TOKENS = 128
@@ -63,7 +64,7 @@ def fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """
     restore_format = to_feature_major if is_feature_major(x) else to_time_major
     x = to_time_major(x)
-    if has_kernels(state):  # A float32 state on a CPU uses the C++ kernel.
+    if has_kernels(state) and matches_torch(_list_cases):  # A float32 state on a CPU uses the C++ kernel.
         y, state = _CompiledFastWeights.apply(x.float(), state)  # type: ignore[no-untyped-call]
         return restore_format(y.to(x.dtype)), state
     outputs = []
@@ -133,6 +134,12 @@ def _select_winners(key_scores: Tensor) -> Tensor:
 def _split_groups(keys: Tensor) -> Tensor:
     """View [..., 64] as [..., 8, 8]."""
     return keys.view(*keys.shape[:-1], NUM_KEY_GROUPS, KEYS_PER_GROUP)
+
+
+def _list_cases(random: Draw) -> list[Case]:
+    x = random(8, 2, 2 * HEAD_INPUTS)
+    _, state = _forward_chunk(random(*x.shape), initial_state(x, 2, 2))
+    return [Case("fast_weights", _CompiledFastWeights.apply, _forward_chunk, (x, state))]
 
 
 class _CompiledFastWeights(torch.autograd.Function):

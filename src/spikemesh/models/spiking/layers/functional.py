@@ -8,9 +8,9 @@ says how far the potential exceeded the threshold.
 The backward loops are written by hand. If autograd differentiated the indexing `x[t]`, every step would allocate a
 gradient for the whole sequence, which takes quadratic time.
 
-`lif` uses a C++ kernel on a CPU (`compiled`) and a Triton kernel on a GPU (`fused`). The torch loops in this module are
-the reference for both. They are also the fallback on a GPU where Triton fails, so they launch few kernels per time step
-and never wait for the device.
+`lif` uses a C++ kernel on a CPU (`compiled`) and a Triton kernel on a GPU (`fused`). The loops of `_Lif` are the
+fallback on a GPU where Triton fails, so they launch few kernels per time step and never wait for the device. `lif_step`
+is the definition of all three. If it has been edited, `lif` calls it for each token instead.
 
 Shapes: L tokens (time), B batch, N neurons. Activations have the axes [L, B, N], and may be stored with either time or
 neurons as the outermost axis (see `memory_format`).
@@ -29,7 +29,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from spikemesh.kernels.spiking.lif import get_event_unit
-from spikemesh.models.spiking.layers.compiled import CompiledLif, has_kernels
+from spikemesh.models.spiking.layers.compiled import CompiledLif, Draw, has_kernels, matches_torch
 from spikemesh.models.spiking.layers.fused.check import Case, draw, explain_missing_triton, find_problem
 from spikemesh.models.spiking.layers.fused.neurons import fused_lif
 
@@ -38,27 +38,34 @@ log = logging.getLogger("spikemesh.models.spiking.layers")
 T = TypeVar("T")
 
 
-def lif_step(x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, *, max_event: int = 1) -> tuple[Tensor, Tensor]:
+def lif_step(
+    x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float = 2.0, *, max_event: int = 1
+) -> tuple[Tensor, Tensor]:
     """Advance LIF neurons by one step, with a hard reset to zero.
 
         u[t] = beta * v[t-1] + x[t]
         s[t] = unit * min(1 + floor((u[t] - threshold) / unit), max_event) if u[t] >= threshold else 0
         v[t] = 0 if s[t] else u[t]
 
-    The unit is sqrt(2 / (max_event + 1)), so a binary spike has the value 1.
+    The unit is sqrt(2 / (max_event + 1)), so a binary spike has the value 1. The gradients are those of `lif`.
 
     Args:
         x: Input currents [B, N].
         v: Membrane potentials after the previous step [B, N].
         beta: Fraction of the potential that is retained [N].
         threshold: Firing thresholds [N].
+        surrogate_slope: Larger values narrow the surrogate gradient.
         max_event: The largest event in units, from 1 to 127.
 
     Returns:
         The events s and the potentials v after the reset, both [B, N].
     """
     u = torch.addcmul(x, beta, v)
-    return _compute_events(u, threshold, max_event), u * (u < threshold)
+    events = _compute_events(u, threshold, max_event)
+    excess = (u - threshold).nan_to_num()  # A current may have overflowed float16.
+    # This adds zero, and gives the events their gradient.
+    events = events + (excess - excess.detach()) * arctan_surrogate(excess.detach(), surrogate_slope, max_event)
+    return events, torch.where(u >= threshold, 0, u)
 
 
 def _compute_events(u: Tensor, threshold: Tensor, max_event: int) -> Tensor:
@@ -85,7 +92,7 @@ def arctan_surrogate(excess: Tensor, surrogate_slope: float, max_event: int = 1)
 
 
 class _Lif(torch.autograd.Function):
-    """Reference implementation of `lif`. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
+    """`lif` in torch operations. The backward pass treats the reset as a constant (Zenke & Vogels 2021).
 
     The notation follows `lif_step`. Below, ds, dx, dbeta and dthreshold are loss gradients, and g is that of u:
 
@@ -166,6 +173,8 @@ def lif(
         events, v = lif(x.float(), v0, beta, threshold, surrogate_slope, max_event=max_event)
         return events.to(x.dtype), v
     options = surrogate_slope, max_event
+    if not matches_torch(_list_step_cases):
+        return _run_steps(x, beta.new_zeros(x.shape[1:]) if v0 is None else v0, beta, threshold, *options)
     if has_kernels(x, beta, threshold) and (v0 is None or has_kernels(v0)):
         events, v = CompiledLif.apply(x, v0, beta, threshold, *options)  # type: ignore[no-untyped-call]
         return events, v
@@ -176,6 +185,26 @@ def lif(
     dtype = torch.promote_types(v0.dtype, beta.dtype)
     events, v = _Lif.apply(x, v0.to(dtype), beta, threshold, *options)  # type: ignore[no-untyped-call]
     return events, v
+
+
+def _run_steps(
+    x: Tensor, v: Tensor, beta: Tensor, threshold: Tensor, surrogate_slope: float, max_event: int
+) -> tuple[Tensor, Tensor]:
+    events = []
+    for x_t in x.unbind():
+        s_t, v = lif_step(x_t, v, beta, threshold, surrogate_slope, max_event=max_event)
+        events.append(s_t)
+    return torch.stack(events).to(x.dtype), v
+
+
+def _list_step_cases(random: Draw) -> list[Case]:
+    def bind(function: Callable[..., T], max_event: int) -> Callable[..., T]:
+        return lambda *tensors: function(*tensors, 2.0, max_event)
+
+    # With these values, all arithmetic is exact, so rounding cannot change an event.
+    inputs = 4 * random(4, 3, 64), random(3, 64), (8 * random(64)).abs().round() / 16, random(64)
+    kernels = CompiledLif.apply, _Lif.apply
+    return [Case("lif", bind(kernel, n), bind(_run_steps, n), inputs) for kernel in kernels for n in (1, 7)]
 
 
 def _check_shapes(x: Tensor, v0: Tensor | None, *per_neuron: Tensor) -> None:
