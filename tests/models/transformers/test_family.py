@@ -17,7 +17,7 @@ from spikemesh.lm.create import check_new_model
 from spikemesh.lm.train import DevicePlan, plan_training
 from spikemesh.lm.train.modules import count_saved_bytes
 from spikemesh.models.new_run import choose_model
-from spikemesh.models.transformers.architecture import load_pretrained
+from spikemesh.models.transformers.architecture import load_pretrained, try_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec.compression import MIN_SENT_VALUE
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
@@ -47,6 +47,14 @@ def test_hub_model_with_old_names_is_downloaded_late(tmp_path: Path, monkeypatch
     assert requests[1:] == [("owner/name", tmp_path.name, True)]
     assert all(values.float().equal(torch.tensor(weights.pop(name))) for name, values in module.named_parameters())
     assert not weights
+
+
+def test_tied_weights_may_be_stored_twice(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    module = save_model(source, "qwen2")
+    save_file({name: values.clone() for name, values in module.state_dict().items()}, source / "model.safetensors")
+    created = spikemesh.create(tmp_path / "run", model=source, data=__file__)
+    assert RunFolder(created.path).read_genesis().num_coordinates == module.num_parameters()
 
 
 def test_defaults(tmp_path: Path) -> None:
@@ -108,6 +116,29 @@ def test_memory_estimate_and_checkpointing(kind: str, tmp_path: Path) -> None:
         sizes.append(count_saved_bytes(module, family.prepare(module, plan), 100))
     assert sizes[0] < sizes[1] / 4
     assert 1 < (family.estimate_pass_bytes(train, plan) - 12 * 100 * family.vocab_size) / sizes[1] < 2
+
+
+def test_only_a_guessed_memory_is_called_a_guess(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    save_model(tmp_path, "llama")
+    assert not choose_model(str(tmp_path), None, {}).family.architecture.warnings
+    # This kind of RoPE branches on the values of the positions.
+    edit_json(tmp_path / "config.json", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}})
+    choose_model(str(tmp_path), None, {})
+    assert caplog.text.count("is a guess") == 1
+
+
+def test_model_that_cannot_shrink_says_so() -> None:
+    full, small = try_config('{"model_type": "gpt_neo", "num_layers": 4, "attention_types": [[["global"], 4]]}')
+    assert small.shapes == full.shapes and "fewer layers" in full.warnings[0]
+
+
+def test_loading_shows_no_progress_bar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    module = save_model(tmp_path, "llama")
+    was_enabled = transformers.logging.is_progress_bar_enabled()
+    capsys.readouterr()
+    load_pretrained(module.config.to_json_string(), [tmp_path / "model.safetensors"])
+    assert capsys.readouterr() == ("", "")
+    assert transformers.logging.is_progress_bar_enabled() == was_enabled
 
 
 def test_huge_model_is_measured_without_allocating_it(tmp_path: Path) -> None:

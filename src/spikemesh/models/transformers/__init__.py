@@ -6,6 +6,7 @@
     architecture  builds, measures and loads the module. Only this imports torch.
     tokenizer     the tokenizer and the chat template
     sandbox       the subprocess in which libraries interpret untrusted files
+    progress      hides the libraries' progress bars
 
 The model's publisher or the run's organizer may be hostile, so every node checks the files itself.
 """

@@ -18,6 +18,8 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from spikemesh.errors import InvalidData, ModelMismatch
 from spikemesh.lm.train.modules import Forward, count_saved_bytes
 from spikemesh.models.transformers.files import CHAT_TEMPLATE, TOKENIZER, TOKENIZER_CONFIG, Architecture, SpecialTokens
+from spikemesh.models.transformers.progress import hide_progress_bars
+from spikemesh.models.transformers.sandbox import describe_error
 
 MAX_BUFFER_BYTES = 256 << 20
 TRIAL_TOKENS = 64
@@ -57,7 +59,10 @@ def load_pretrained(config: str, paths: list[Path]) -> Any:
     fresh.to("meta")  # This frees its weights.
     try:
         state = {name: values for path in paths for name, values in load_file(path).items()}
-        with _LIBRARY_LOCK:  # Given a folder, the library would also read files that nobody has checked.
+        for copy, original in fresh.all_tied_weights_keys.items():
+            if {copy, original} <= state.keys() and state[copy].equal(state[original]):
+                del state[copy]  # transformers 5.0 would not tie the two.
+        with _LIBRARY_LOCK, hide_progress_bars():  # Given a folder, the library would also read unchecked files.
             module, report = type(fresh).from_pretrained(
                 None, config=fresh.config, state_dict=state, dtype=torch.float32, output_loading_info=True
             )
@@ -107,9 +112,16 @@ def try_config(config: str) -> tuple[Architecture, Architecture]:
     values[parsed.attribute_map.get("num_hidden_layers", "num_hidden_layers")] = num_layers
     try:
         small, _ = _describe(json.dumps(values))
-    except Exception:  # noqa: BLE001 (Some configs count their layers in other ways.)
+    except Exception as error:  # noqa: BLE001 (Some configs count their layers in other ways.)
         small = full
-    small.token_bytes, small.pair_bytes = _count_activations(small)
+        problem = f"it cannot be built with fewer layers ({describe_error(error):.100})"
+        full.warnings.append(f"Checking this model takes the memory for all of its weights, because {problem}.")
+    try:
+        small.token_bytes, small.pair_bytes = _count_activations(small)
+    except Exception as error:  # noqa: BLE001 (Some models, such as mixtures of experts, need their tensors' values.)
+        small.token_bytes = 4 * TYPICAL_ACTIVATIONS * small.width
+        problem = f"its activations cannot be counted ({describe_error(error):.100})"
+        full.warnings.append(f"The memory for training this model is a guess, because {problem}.")
     return full, small
 
 
@@ -127,6 +139,7 @@ def _check_attributes(values: dict[str, Any]) -> None:
 def _describe(config: str) -> tuple[Architecture, Any]:
     with torch.device("meta"):
         module = build_module(config)
+    module.tie_weights()  # transformers 5.0 skips this on the meta device.
     buffer_bytes = sum(values.nbytes for values in module.buffers())
     if buffer_bytes > MAX_BUFFER_BYTES:
         raise InvalidData(f"its buffers have {buffer_bytes:,} bytes, more than {MAX_BUFFER_BYTES:,}.")
@@ -146,17 +159,14 @@ def _describe(config: str) -> tuple[Architecture, Any]:
 
 def _count_activations(model: Architecture) -> tuple[float, float]:
     """Return `token_bytes` and `pair_bytes`, from passes of two lengths over tensors that have no data."""
-    try:
-        with torch.device("meta"):
-            module = build_module(model.config).train()
-        with FakeTensorMode(allow_non_fake_inputs=True):
-            for layer in module.modules():
-                for name, values in [*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)]:
-                    fake = torch.empty(values.shape, dtype=values.dtype, device="cpu")
-                    setattr(layer, name, torch.nn.Parameter(fake, values.requires_grad))
-            lengths = (TRIAL_TOKENS, 2 * TRIAL_TOKENS)
-            short, long = (count_saved_bytes(module, make_forward(module), n) / n / model.num_layers for n in lengths)
-    except Exception:  # noqa: BLE001 (Some models, such as mixtures of experts, need the values of their tensors.)
-        return 4 * TYPICAL_ACTIVATIONS * model.width, 0.0
+    with torch.device("meta"):
+        module = build_module(model.config).train()
+    with FakeTensorMode(allow_non_fake_inputs=True):
+        for layer in module.modules():
+            for name, values in [*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)]:
+                fake = torch.empty(values.shape, dtype=values.dtype, device="cpu")
+                setattr(layer, name, torch.nn.Parameter(fake, values.requires_grad))
+        lengths = (TRIAL_TOKENS, 2 * TRIAL_TOKENS)
+        short, long = (count_saved_bytes(module, make_forward(module), n) / n / model.num_layers for n in lengths)
     pair_bytes = max(0.0, long - short) / TRIAL_TOKENS
     return max(0.0, long - 2 * TRIAL_TOKENS * pair_bytes), pair_bytes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +29,7 @@ from spikemesh.models.transformers.files import (
     SpecialTokens,
     read_settings,
 )
+from spikemesh.models.transformers.progress import hide_progress_bars
 from spikemesh.models.transformers.sandbox import Sandbox
 from spikemesh.models.transformers.tokenizer import ModelTokenizer
 from spikemesh.utils.config import BaseConfig
@@ -52,7 +54,10 @@ class TransformersConfig(BaseConfig, frozen=True, kw_only=True):
 @lru_cache(4)
 def _try_config(config: str) -> tuple[Architecture, Architecture]:
     reply = TRIALS.call(CONFIG, "try_config", config)
-    return msgspec.convert(reply, tuple[Architecture, Architecture])
+    full, small = msgspec.convert(reply, tuple[Architecture, Architecture])
+    for warning in full.warnings:
+        logging.getLogger(__name__).warning("%s", warning)
+    return full, small
 
 
 class TransformersFamily(Family):
@@ -165,7 +170,8 @@ class TransformersFamily(Family):
             (out / CHAT_TEMPLATE).write_bytes(self.files[CHAT_TEMPLATE])
         require_memory(4 * self.num_parameters, "this model")
         module: Any = load_module(self, theta)
-        module.save_pretrained(out)
+        with hide_progress_bars():
+            module.save_pretrained(out)
         (out / TOKENIZER).write_bytes(self.files[TOKENIZER])
         (out / TOKENIZER_CONFIG).write_bytes(msgspec.json.encode(tokenizer_config))
         (out / GENERATION_CONFIG).write_bytes(msgspec.json.encode(self._generation))

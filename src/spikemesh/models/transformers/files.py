@@ -93,6 +93,7 @@ class Architecture(msgspec.Struct, kw_only=True):
         context_length: The most tokens in a sequence, or 0 if there is no limit.
         token_bytes: The activations that one layer saves per token. Only the shrunken model is measured.
         pair_bytes: The same per pair of tokens, if attention stores its weights.
+        warnings: What the trial could not find out, and what follows for the user.
     """
 
     config: str
@@ -105,3 +106,4 @@ class Architecture(msgspec.Struct, kw_only=True):
     has_checkpointing: bool
     token_bytes: float = 0.0
     pair_bytes: float = 0.0
+    warnings: list[str] = []

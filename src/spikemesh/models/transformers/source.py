@@ -25,6 +25,7 @@ from spikemesh.models.transformers.files import (
     GenerationOptions,
     read_settings,
 )
+from spikemesh.models.transformers.progress import hide_progress_bars
 from spikemesh.models.transformers.sandbox import describe_error
 from spikemesh.utils.files.os_errors import os_errors
 
@@ -48,7 +49,8 @@ def is_transformers_model(location: str) -> bool:
 def load_model_preset(location: str, preset: str | Path | None, overrides: Mapping[str, object]) -> Preset:
     """Return the model at `location`, with defaults that suit it. Its weights are downloaded on first use."""
     require_extras("train", "hf", what="a model of Hugging Face transformers")
-    folder = _fetch(location, SOURCE_FILES)
+    with hide_progress_bars():  # Only the download of the weights takes long enough for one.
+        folder = _fetch(location, SOURCE_FILES)
     files = _read_files(folder, SOURCE_FILES)
     if ADAPTER_CONFIG in files:
         hint = "Train it with `spikemesh.attach`, or merge it into its base model first."
