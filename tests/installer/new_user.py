@@ -145,11 +145,15 @@ def train_example(work: Path, variables: dict[str, str]) -> None:
 
         # Only now does the run get its real budget, which a fast guest could otherwise have spent alone.
         wait_until(have_all_trained, run.members, check_terminals)
-        budget = run.budget().num_tokens + 200_000
         os.environ["SPIKEMESH_ADMIN_KEYS"] = f"{organizer.path}-keys"
-        run.set_budget(budget)
-        wait_until(have_all_finished, run.statistics, check_terminals)
-        first, *_, last = (point.bits_per_byte for point in run.validation_curve())
+        deadline_s = time.monotonic() + HANG_S
+        while True:  # Rounds are timed, so the tokens that it takes to beat the first one depend on the machine.
+            budget = run.budget().num_tokens + 200_000
+            run.set_budget(budget)
+            wait_until(have_all_finished, run.statistics, check_terminals)
+            first, *_, last = (point.bits_per_byte for point in run.validation_curve())
+            if last < first or time.monotonic() > deadline_s:
+                break
     assert last < first, (first, last)
     print(f"The guests have the same digest, and took the loss from {first:.2f} to {last:.2f} bpb.")  # noqa: T201
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import shutil
-import time
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from spikemesh.lm.registry import unpack_files
 from spikemesh.lm.validation import load_validation_set
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from tests.hang import HANG_S
+from tests.hang import HANG_S, wait_until
 from tests.models.transformers.tiny import OPTIONS, make_chat, save_model, write_rows
 from tests.run.moderated import LOOPBACK, join_elsewhere
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
@@ -49,7 +48,7 @@ def score_with_transformers(folder: Path, chats: list[Any]) -> float:
 
 
 @pytest.mark.parametrize("kind", OPTIONS)
-def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:  # noqa: F811
     texts = list[bytes]()
     tokenize = TokenizedText.__init__
 
@@ -78,12 +77,22 @@ def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.Mon
         spikemesh.join(created, train=False, **LOOPBACK) as founder,
         join_elsewhere(founder.ticket, tmp_path / "guest", data=data) as guest,
     ):
+
+        def has_learned() -> bool:
+            """Rounds are timed, so the loss after a budget depends on the machine. Double it until it suffices."""
+            budget = founder.budget()
+            if budget.num_tokens < budget.budget_tokens:
+                return False
+            if spikemesh.evaluate(founder, test).bits_per_byte < 0.95 * initial_loss:
+                return True
+            founder.set_budget(2 * budget.num_tokens)
+            return False
+
+        wait_until(has_learned, guest.statistics)
+        digest = read_merged_weights(founder.path).digest
+        wait_until(lambda: read_merged_weights(guest.path).digest == digest, guest.statistics)
         guest.wait(HANG_S)
         assert guest.statistics().role == "guest"
-        deadline_s = time.monotonic() + HANG_S
-        while read_merged_weights(guest.path).digest != read_merged_weights(founder.path).digest:
-            assert time.monotonic() < deadline_s
-            time.sleep(0.2)
     loss = spikemesh.evaluate(guest, test).bits_per_byte
     assert loss < 0.95 * initial_loss
     assert any(spikemesh.generate(guest, "the", seed=seed) for seed in range(3))
@@ -92,8 +101,10 @@ def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.Mon
     for text in [*texts, b"".join(load_validation_set(genesis, folder))]:
         assert (b"[user]" in text) == (template is not None) != (b"user: " in text)
 
+    capsys.readouterr()
     out = tmp_path / "export"
-    assert run("export", guest.path, "-o", out)[0] == 0
+    code, _, err = run("export", guest.path, "-o", out)
+    assert code == 0 and "Writing model shards" not in err
     assert score_with_transformers(out, chats) == pytest.approx(loss, rel=1e-5)
     assert AutoTokenizer.from_pretrained(out).chat_template == template
     exported = AutoModelForCausalLM.from_pretrained(out)
