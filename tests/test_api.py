@@ -140,7 +140,7 @@ def test_workers_with_the_default_options_read_different_batches(
         first.wait()
         first.pause()
         for num_steps in (2, 3):
-            first.set_budget(num_steps * TINY_STEP)
+            first.steer(tokens=num_steps * TINY_STEP)
             with spikemesh.join(first.ticket, tmp_path / "second", data=DATA, **OPTIONS) as second:
                 second.wait()
             shutil.rmtree(tmp_path / "second")
@@ -185,12 +185,12 @@ def test_finished_run_is_extended_in_place_whether_or_not_its_node_runs(tmp_path
     with spikemesh.join(created, **OPTIONS) as run:
         run.invite("alice")
         run.wait(hang.HANG_S)
-        assert run.set_budget(3 * TINY_ROUND).old_budget_tokens == TINY_ROUND
+        assert run.steer(tokens=3 * TINY_ROUND).changes
         run.wait(hang.HANG_S)
-        assert run.budget().num_tokens == 3 * TINY_ROUND
+        assert run.settings().num_tokens == 3 * TINY_ROUND
     assert run.statistics().worker.state == "done"
 
-    run.set_budget("2k")
+    run.steer(tokens="2k")
     assert run.statistics().worker.state != "done" and run.statistics().budget_tokens == 2000
     with spikemesh.join(created, **OPTIONS) as run:
         run.wait(hang.HANG_S)

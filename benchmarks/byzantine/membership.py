@@ -111,7 +111,7 @@ def measure_poison(report: Report, runs: Runs) -> None:
     report.at_most("poisoner.merged", count_updates(run, [poisoner]), "updates", target=0, note="in the final model")
     report.record("loss.recovered", run.loss_nats, NATS, note="at the end of the run")
     report.record("loss.clean", runs.clean.loss_nats, NATS, note=runs.description)
-    budget = run.command("admin budget")
+    budget = run.command("admin steer")
     note = f"of the budget of {budget['budget_tokens']:,}, which the rollback has returned"
     report.at_most(
         "missing_tokens", max(0, budget["budget_tokens"] - budget["num_tokens"]), "tokens", target=0, note=note

@@ -72,7 +72,7 @@ def create(
         seed: The random seed of the initial weights.
         tokens: The run's budget: the number of tokens that all workers together train on, such as `500_000` or
             `"25B"`. The default is the preset's, or the one that the run in `init_from` started with. You can change it
-            later with `Run.set_budget`.
+            later with `Run.steer`.
         buckets: Shared folders or object storage URLs to upload the run to. Volunteers can join through a bucket even
             when no node is running.
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),

@@ -123,6 +123,8 @@ class Code(StrEnum):
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
     RUN_REOPENED = auto()
+    SETTINGS_CHANGED = auto()
+    OWN_DATA_KEPT = auto()
 
     # Events of checking this machine before a node starts
     USAGE_ESTIMATED = auto()
@@ -179,6 +181,7 @@ class Code(StrEnum):
     LOSS_RISEN = auto()
 
     # Conditions: problems that the admin should act on
+    VALIDATION_LOSS_SPIKED = auto()
     WRONG_SUM = auto()
     SUM_UNCHECKED = auto()
     NO_SEALER = auto()
@@ -195,6 +198,7 @@ class Code(StrEnum):
     PAUSED_WHILE_BUSY = auto()
     PAUSED_NOT_MEMBER = auto()
     PAUSED_BUDGET_FULL = auto()
+    PAUSED_FOR_CONSENT = auto()
     PAUSED_FOR_DATA = auto()
     PAUSED_FOR_SEALER = auto()
 

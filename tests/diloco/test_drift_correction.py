@@ -11,7 +11,7 @@ import pytest
 from spikemesh.diloco.attached.training import AttachedTraining
 from spikemesh.diloco.outer.disagreement import Drift
 from spikemesh.diloco.outer.file_vector import FileVector
-from spikemesh.run.capacity import STATE_COPIES
+from spikemesh.run.costs.capacity import STATE_COPIES
 from tests.diloco.outer.test_optimizer import make_noise, make_optimizer, move
 
 

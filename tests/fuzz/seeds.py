@@ -8,11 +8,10 @@ from msgspec.structs import replace
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt import moderation
+from spikemesh.swarm.crdt import Settings, Steering, moderation
 from spikemesh.swarm.crdt.curve import CurvePoint
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import ShareRange
-from spikemesh.swarm.crdt.roster import Budget
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
 from tests.support.sim.fixtures import (
@@ -88,7 +87,9 @@ def make_decisions() -> list[bytes]:
         moderation.Rollback(HISTORY[1].id),
     ]
     bodies = [moderation.decide(RUN, action).decision.body for action in actions]
-    bodies.append(replace(bodies[0], budget=Budget(1, 10**9)))
+    bodies.append(
+        replace(bodies[0], steering=Steering(1, Settings(budget_tokens=10**9, learning_rate=0.01, dataset=b"list")))
+    )
     return [encode(body) for body in bodies]
 
 
@@ -119,6 +120,8 @@ def make_messages() -> list[bytes]:
         codec.Welcome(peers=(PEER,)),
         codec.GetGenesis(run_id=RUN_ID),
         codec.GenesisReply(data=b"genesis"),
+        codec.GetDecisions(),
+        codec.DecisionsReply(decisions=(b"decision",)),
         codec.GetBlob(hash=RUN_ID, offset=0, length=9),
         codec.BlobPart(data=b"part", total_bytes=9),
         codec.GetPartHashes(hash=RUN_ID),

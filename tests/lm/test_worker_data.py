@@ -74,7 +74,7 @@ def test_ticket_is_enough_and_a_restart_reads_on(server: DatasetServer, tmp_path
         server.requests.clear()
         with spikemesh.join(founder.ticket, tmp_path / "worker", on_event=events.append, **OPTIONS) as worker:
             worker.wait(hang.HANG_S)
-        founder.set_budget(16 * ROUND_TOKENS)
+        founder.steer(tokens=16 * ROUND_TOKENS)
         with spikemesh.join(tmp_path / "worker", **OPTIONS) as worker:
             hang.wait_until(lambda: len(sequences) >= 16 * 16, lambda: len(sequences))
 

@@ -56,7 +56,10 @@ class FakeTraining:
     session: NodeSession = field(init=False)
     is_finished: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def accept_run(self, genesis: Genesis) -> FakeTraining:
+    def estimate_usage(self, genesis: Genesis, settings: object) -> None:
+        pass
+
+    def accept_run(self, genesis: Genesis, settings: object) -> FakeTraining:
         return self
 
     async def make_worker(self, session: NodeSession) -> Worker:

@@ -53,7 +53,7 @@ POLL_S = 0.25
 SAMPLE_S = 5.0
 LOSS = 0.01
 DELAY_S = 0.01
-MODEL = replace(LANGUAGE_MODEL, make_evaluator=lambda genesis, config: lambda theta: 1.0)
+MODEL = replace(LANGUAGE_MODEL, make_evaluator=lambda genesis, config, settings: lambda theta: 1.0)
 
 
 class World:

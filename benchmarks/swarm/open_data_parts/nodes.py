@@ -180,7 +180,7 @@ def measure_restarts(report: Report, dataset: MadeUpDataset) -> None:
             num_rounds = first_rounds + number * ROUNDS_PER_START
             if is_stopped:
                 _stop(worker)
-            run_command("admin", "budget", run.founder.folder.path, num_rounds * TRAIN.round_tokens)
+            run_command("admin", "steer", run.founder.folder.path, "--tokens", num_rounds * TRAIN.round_tokens)
             if is_stopped:
                 worker.start(str(worker.folder.path))
             wait_until([worker], lambda num_rounds=num_rounds: has_spent(num_rounds))

@@ -28,7 +28,7 @@ from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.plan.sealer import COPY_BYTES_PER_S, estimate_device_s
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.memory import PROCESS_BYTES
-from spikemesh.run.capacity import PROTOCOL_OVERHEAD
+from spikemesh.run.costs.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import (
     DENSE,
     QuantizedDelta,

@@ -135,7 +135,7 @@ class Rehearsal:
         world = self._world
         while world.num_tokens < RAISE_AT * FIRST_BUDGET_SHARE * self._plan.num_tokens:
             yield
-        world.server.run(f"spikemesh admin budget runs/open {self._plan.num_tokens}")
+        world.server.run(f"spikemesh admin steer runs/open --tokens {self._plan.num_tokens}")
         world.log("the organizer has raised the budget")
 
     # --- Faults

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from spikemesh.diloco.attached_model import list_initial_extras, pack_initial_buffers
 from spikemesh.diloco.model_functions import ATTACHED
-from spikemesh.run.capacity import check_initial_weights_fit
+from spikemesh.run.costs.capacity import check_initial_weights_fit
 from spikemesh.run.create import MODEL_FIELDS, read_inherited_options, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights

@@ -252,10 +252,9 @@ class StepHook:
         self._estimate.num_workers = participation.num_workers
         is_guest = self._rounds.is_guest
         ended = self._learner.end_round(participation, max_guest_bytes=guest.max_bytes if is_guest else None)
-        guest_delay = None
-        if is_guest:
-            self._estimate.worker_tokens = ended.num_tokens
-            guest_delay = self._rounds.delay_meter.end_round()
+        self._estimate.round_tokens = self._rounds.round_tokens or 1
+        self._estimate.worker_tokens = ended.num_tokens
+        guest_delay = self._rounds.delay_meter.end_round() if is_guest else None
         self.is_publishing = True
         self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended, guest_delay))

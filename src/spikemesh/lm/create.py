@@ -32,7 +32,7 @@ from spikemesh.lm.registry import explain_errors, pack_files
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes, estimate_scoring_bytes
-from spikemesh.run.capacity import check_initial_weights_fit, check_new_run
+from spikemesh.run.costs.capacity import check_initial_weights_fit, check_new_run
 from spikemesh.run.create import (
     ADMIN_KEEP_GB,
     write_run_folder,

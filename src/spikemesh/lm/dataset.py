@@ -1,5 +1,7 @@
 """The dataset that a run names, and its validation set. `Genesis.dataset` holds both, compressed.
 
+The admin can replace the files to train on (`Settings.dataset`), but never the validation set.
+
 A *public* dataset is on the Hugging Face Hub, at URLs, or is Python's standard library. The run lists its files and
 holds the validation text. If the founder's dataset is local, it is *private*: each worker brings its own, and the run
 holds only hashes of the validation text.
@@ -11,25 +13,30 @@ from __future__ import annotations
 
 import zlib
 from functools import lru_cache
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
-from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
+from spikemesh.errors import DataError, InvalidData, MissingPackage, UnsupportedFormat, advise_upgrade
 from spikemesh.lm.data.listing import Excluded, Folder, Hub, Listing, Web, check_shareable
 from spikemesh.run.backups import read_original
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import VALIDATION, RunFolder
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 
 STANDARD_LIBRARY: Literal["python-stdlib"] = "python-stdlib"
 
 MAX_DECODED_BYTES = 64 << 20
 MAX_VALIDATION_BYTES = 1 << 20
 MAX_LISTED_HOSTS = 3
+
+DATASET_ERRORS = (DataError, InvalidData, MissingPackage)
+"""What a node raises if it cannot use the dataset that a run names."""
+
+T = TypeVar("T")
 
 
 class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,6 +70,20 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return origin.repo if isinstance(origin, Hub) else ""
 
 
+class ReplacedDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The fields of `RunDataset` that a decision replaces."""
+
+    source: Listing
+    num_text_bytes: Annotated[int, Meta(ge=1, le=1 << 60)]
+
+
+def encode_replaced_dataset(dataset: ReplacedDataset) -> bytes:
+    """Return the value of `Settings.dataset`. Raise `InvalidData` if workers would refuse it."""
+    data = zlib.compress(msgspec.msgpack.encode(dataset))
+    _decode_replaced_dataset(data)
+    return data
+
+
 def encode_run_dataset(dataset: RunDataset) -> bytes:
     """Return the value of `Genesis.dataset`. Raise `InvalidData` if workers would refuse it."""
     data = zlib.compress(msgspec.msgpack.encode(dataset))
@@ -70,25 +91,40 @@ def encode_run_dataset(dataset: RunDataset) -> bytes:
     return data
 
 
-def read_run_dataset(genesis: Genesis) -> RunDataset:
-    """Return the dataset of a run of the spiking model.
+def read_run_dataset(genesis: Genesis, settings: Settings = UNCHANGED) -> RunDataset:
+    """Return the dataset of a run with these settings. Without them, return its first.
 
     Raises:
         InvalidData: If its description is malformed, or names local files.
     """
-    return _decode_run_dataset(genesis.dataset) if genesis.dataset else RunDataset()
+    dataset = _decode_run_dataset(genesis.dataset) if genesis.dataset else RunDataset()
+    if settings.dataset is None:
+        return dataset
+    new = _decode_replaced_dataset(settings.dataset)
+    return msgspec.structs.replace(dataset, source=new.source, num_text_bytes=new.num_text_bytes)
 
 
-@lru_cache(1)
-def _decode_run_dataset(data: bytes) -> RunDataset:
+def _decode(data: bytes, kind: type[T]) -> T:
     try:
         # A description that exceeds the limit is cut off, and so fails to decode.
         decompressed = zlib.decompressobj().decompress(data, MAX_DECODED_BYTES)
-        dataset = msgspec.msgpack.decode(decompressed, type=RunDataset)
+        return msgspec.msgpack.decode(decompressed, type=kind)
     except msgspec.ValidationError as error:  # For example, a new field or a new kind of origin.
         raise UnsupportedFormat(f"cannot read the run's dataset: {error!s:.200}", hint=advise_upgrade()) from error
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise InvalidData(f"the description of the run's dataset is malformed: {error}") from error
+
+
+@lru_cache(2)
+def _decode_replaced_dataset(data: bytes) -> ReplacedDataset:
+    dataset = _decode(data, ReplacedDataset)
+    check_shareable(dataset.source)
+    return dataset
+
+
+@lru_cache(1)
+def _decode_run_dataset(data: bytes) -> RunDataset:
+    dataset = _decode(data, RunDataset)
     if isinstance(dataset.source, Listing):
         check_shareable(dataset.source)
     if not all(dataset.validation) or sum(map(len, dataset.validation)) > MAX_VALIDATION_BYTES:

@@ -109,7 +109,7 @@ def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> It
         return
     if "allow-private-addresses" in options:
         text = "the dataset is at a private address or does not use HTTPS, so workers will refuse it"
-        hint = "Tell them to allow it (--allow-private-addresses), or create a run with a public dataset."
+        hint = "Tell them to allow it (--allow-private-addresses), or choose a public dataset."
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
     if "hub-token-for" in options:
         text = "the dataset needs a login, so each worker needs access to it. The run's validation set quotes it"
@@ -122,7 +122,7 @@ def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> It
             Code.DATASET_HARD_TO_STREAM,
             f"the dataset has files of up to {format_bytes(largest)} that can be read only from their start. A worker "
             "may download a whole file before its first step, and will download some parts several times",
-            hint="If the dataset also exists as Parquet, create the run with that.",
+            hint="If the dataset also exists as Parquet, use that instead.",
         )
 
 

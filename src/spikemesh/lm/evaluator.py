@@ -19,10 +19,10 @@ from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.presets import read_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
-from spikemesh.run.capacity import WEIGHT_BYTES
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, encode_dataset
+from spikemesh.run.costs.capacity import WEIGHT_BYTES
 from spikemesh.run.model_functions import Evaluator
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.coordinates import is_finite
 from spikemesh.utils.files.capacity import require_memory
 
@@ -39,7 +39,9 @@ MAX_SAMPLE_COST = 1 << 34
 """The limit on the sample's bytes times the model's trainable parameters. `MIN_SAMPLE_BYTES` takes precedence."""
 
 
-def open_eval_text(genesis: Genesis, config: NodeConfig, chat_template: ChatTemplate | None = None) -> RandomText:
+def open_eval_text(
+    genesis: Genesis, config: NodeConfig, chat_template: ChatTemplate | None = None, settings: Settings = UNCHANGED
+) -> RandomText:
     """Open the node's `eval_data`, or else its own dataset, or else the run's. The places that it reads are secret.
 
     Raises:
@@ -51,11 +53,11 @@ def open_eval_text(genesis: Genesis, config: NodeConfig, chat_template: ChatTemp
     from spikemesh.lm.data.sources import list_dataset
     from spikemesh.lm.worker_data import get_run_dataset
 
-    dataset = read_run_dataset(genesis)
     retrier = Retrier(MAX_ATTEMPTS)
     location = config.eval_data or config.data
+    dataset = read_run_dataset(genesis, UNCHANGED if location else settings)
     if not location and dataset.source is not None:
-        files = get_run_dataset(genesis, config).open_files(retrier)
+        files = get_run_dataset(genesis, config, settings).open_files(retrier)
     elif not location and genesis.is_public:
         raise DataError("the run does not include a dataset, and this node has none of its own.")
     else:
@@ -67,7 +69,7 @@ def open_eval_text(genesis: Genesis, config: NodeConfig, chat_template: ChatTemp
     return RandomText(reader, np.random.default_rng())
 
 
-def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
+def make_evaluator(genesis: Genesis, config: NodeConfig, settings: Settings = UNCHANGED) -> Evaluator:
     """Return the function from flat weights to their loss in nats per byte. All its calls score the same sample.
 
     Raises:
@@ -81,7 +83,7 @@ def make_evaluator(genesis: Genesis, config: NodeConfig) -> Evaluator:
     from spikemesh.lm.data import take_spaced_pieces
     from spikemesh.lm.train.evaluation import load_on_cpu, score_documents
 
-    text = open_eval_text(genesis, config, preset.family.chat_template).read_text()
+    text = open_eval_text(genesis, config, preset.family.chat_template, settings).read_text()
     # A larger model gets a smaller sample, so that measuring an update does not take too long.
     num_bytes = max(MIN_SAMPLE_BYTES, min(MAX_SAMPLE_BYTES, MAX_SAMPLE_COST // genesis.num_coordinates))
     sample = take_spaced_pieces(text, num_pieces=num_bytes // SEQUENCE_BYTES, piece_bytes=SEQUENCE_BYTES)

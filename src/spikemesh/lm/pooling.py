@@ -11,16 +11,18 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable
-from functools import cache, partial
+from dataclasses import replace
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
+from spikemesh.lm.dataset import DATASET_ERRORS
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.family import list_lr_multipliers
-from spikemesh.lm.presets import Preset, read_preset
+from spikemesh.lm.presets import Preset, apply_settings, read_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.pooling.model import PoolingModel
 
 if TYPE_CHECKING:
@@ -50,11 +52,14 @@ def build_pooling_model(
     )
 
 
-def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) -> PoolingModel:
+def make_pooling_model(
+    genesis: Genesis, config: NodeConfig, is_sealer: bool, settings: Settings = UNCHANGED
+) -> PoolingModel:
     """Return the `PoolingModel` of a node with the options `config`.
 
     Args:
         is_sealer: Whether to check now that screening can work, and not only when the first guest submits an update.
+        settings: The run's settings at the node's start.
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
@@ -62,12 +67,20 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
     """
     preset = read_preset(genesis)
     check_once = cache(partial(check_reference, preset.family, genesis))
-    get_text = cache(lambda: open_eval_text(genesis, config, preset.family.chat_template))
+    get_text = lru_cache(1)(partial(open_eval_text, genesis, config, preset.family.chat_template))
+
+    def steer(new_settings: Settings) -> None:
+        nonlocal settings
+        settings = new_settings
+
+    def estimate_change(progress: float) -> float:
+        # The unit of an update's size stays the member's round that the run has started with.
+        return apply_settings(preset.train, Settings(learning_rate=settings.learning_rate)).estimate_change(progress)
 
     def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:
         check_once()
         try:
-            return get_text().draw_sequences(preset.family.tokenizer, num_sequences, num_tokens)
+            return get_text(settings).draw_sequences(preset.family.tokenizer, num_sequences, num_tokens)
         except DataUnavailable:
             raise
         except DataError as error:
@@ -77,9 +90,11 @@ def make_pooling_model(genesis: Genesis, config: NodeConfig, is_sealer: bool) ->
 
     if is_sealer:
         _make_screener(preset, draw_sequences, config)
-        with contextlib.suppress(DataUnavailable):  # An outage must not end the node, which tries again for each batch.
+        # Neither an outage nor a decision may end the node, which tries again for each batch.
+        tolerated = (DataUnavailable,) if settings.dataset is None else DATASET_ERRORS
+        with contextlib.suppress(*tolerated):
             draw_sequences(1, 1)
-    return build_pooling_model(preset, draw_sequences, config)
+    return replace(build_pooling_model(preset, draw_sequences, config), estimate_change=estimate_change, steer=steer)
 
 
 def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig) -> Screener:

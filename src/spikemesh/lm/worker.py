@@ -28,6 +28,7 @@ from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import require_extras
+from spikemesh.lm.dataset import DATASET_ERRORS
 from spikemesh.lm.family import describe_size
 from spikemesh.lm.reference import check_device, check_reference
 from spikemesh.lm.registry import explain_errors, find_family, has_family, read_family
@@ -36,14 +37,14 @@ from spikemesh.lm.train.memory import estimate_state_bytes
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.config.parsing import check_separate_folders
+from spikemesh.run.costs.usage import TrainingUsage
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import IdleDetector
 from spikemesh.run.monitor.statistics import DatasetStatistics
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
-from spikemesh.run.usage import TrainingUsage
 from spikemesh.swarm.clock import make_low_priority_thread
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.system.power import is_on_battery, keep_awake
@@ -53,9 +54,6 @@ if TYPE_CHECKING:
     from spikemesh.lm.data.stream import Position
     from spikemesh.lm.train import DevicePlan, Trainer
     from spikemesh.lm.worker_data import OpenDataset, WorkerDataset
-
-MAX_CHECK_ATTEMPTS = 3
-"""The attempts to find out whether a new node may read the run's dataset. It joins even if they all fail."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,8 +73,6 @@ class TrainingSetup:
     """The model's template, once `plan_device` has read it."""
     state_bytes: int = 0
     """The size of one saved training state, once `plan_device` has estimated it."""
-    usage: TrainingUsage | None = None
-    """What the worker will use, once `plan_device` has estimated it."""
     ranks: Ranks | None = None
     """The processes of `torchrun` that share each batch with this one."""
     thread: Executor | None = None
@@ -87,7 +83,7 @@ class TrainingSetup:
     def get_or_make_thread(self) -> Executor:
         return self.thread or ThreadPoolExecutor(1, thread_name_prefix="training")
 
-    def accept_run(self, genesis: Genesis) -> TrainingSetup | None:
+    def accept_run(self, genesis: Genesis, settings: Settings = UNCHANGED) -> TrainingSetup | None:
         """Choose a device for the run's model. Return None if only its own script can train it, with `attach`."""
         if not has_family(genesis):
             return None
@@ -97,13 +93,26 @@ class TrainingSetup:
             if dataset.has_conversations and self.load_dataset and (template := read_family(genesis).chat_template):
                 dataset = self.load_dataset(chat_template=template)
             return plan_device(replace(self, dataset=dataset), genesis)
-        from spikemesh.lm.data.files import Retrier
         from spikemesh.lm.worker_data import get_run_dataset
 
-        dataset = get_run_dataset(genesis, self.config)
-        if self.is_new_node and dataset.is_remote:  # Later, a refusal could also come from a hotel's login page.
-            dataset.open_files(Retrier(MAX_CHECK_ATTEMPTS)).check_allowed()
+        try:
+            dataset = get_run_dataset(genesis, self.config, settings)
+        except DATASET_ERRORS:
+            if self.is_new_node:
+                raise
+            # The admin may have corrected it since. If not, the worker pauses before its first step.
+            dataset = get_run_dataset(genesis, self.config)
+        if self.is_new_node:  # Later, a refusal could also come from a hotel's login page.
+            dataset.check_allowed()
         return plan_device(replace(self, dataset=dataset), genesis)
+
+    def estimate_usage(self, genesis: Genesis, settings: Settings) -> TrainingUsage:
+        """Estimate what the worker uses under these settings. Call `accept_run` first."""
+        from spikemesh.lm.plan.usage import estimate_run_usage
+
+        assert self.plan is not None and self.dataset is not None
+        own_listing = self.dataset.listing if self.config.data else None
+        return estimate_run_usage(genesis, settings, self.plan, own_listing, num_threads=self.config.threads)
 
     async def make_worker(self, session: NodeSession) -> Worker:
         return await make_worker(session, self)
@@ -154,7 +163,6 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
         ModelMismatch: If this machine's code for the model is missing, or differs from the run's.
         SpikemeshError: If a small step on the chosen GPU disagrees with the CPU.
     """
-    from spikemesh.lm.plan.usage import estimate_usage
     from spikemesh.lm.train import TrainConfig
     from spikemesh.lm.train.device import select_device
 
@@ -174,13 +182,7 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     thread.submit(check_reference, family, genesis).result()
     thread.submit(check_device, family, train_config, plan).result()
     state_bytes = estimate_state_bytes(family, train_config)
-    usage = None
-    if training.dataset is not None:
-        listing = training.dataset.listing
-        usage = estimate_usage(family, train_config, plan, listing, num_threads=training.config.threads)
-    return replace(
-        training, plan=plan, thread=thread, state_bytes=state_bytes, usage=usage, chat_template=family.chat_template
-    )
+    return replace(training, plan=plan, thread=thread, state_bytes=state_bytes, chat_template=family.chat_template)
 
 
 def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool) -> DevicePlan:
@@ -199,6 +201,7 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool) -> De
 
 async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     """Build the trainer in a thread of its own, and return the worker that runs its loop in that thread."""
+    from spikemesh.lm.steering import SettingsFollower
     from spikemesh.lm.worker_data import OpenDataset
 
     config = training.config
@@ -212,6 +215,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     except BaseException:
         opened.close()
         raise
+    follower = SettingsFollower(session, trainer, opened)
     pauses = PausePolicy(session.folder.path, config.hours, idle, pause_on_battery=training.pause_on_battery)
 
     # The statistics of earlier sessions continue if the dataset is at the same place.
@@ -221,12 +225,20 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
     return Worker(
         node=session.node,
-        loop=partial(run_loop, trainer, thread, niceness=config.nice, save_position=opened.save_position, idle=idle),
+        loop=partial(
+            run_loop,
+            trainer,
+            thread,
+            niceness=config.nice,
+            save_position=follower.save_position,
+            prepare_step=follower.prepare_step,
+            idle=idle,
+        ),
         folder=session.folder.path,
         dataset=statistics,
         has_own_data=bool(config.data),
-        get_reader_status=lambda: opened.get_status(trainer.data_wait_s),
-        close=opened.close,
+        get_reader_status=follower.get_status,
+        close=follower.close,
         get_pause_reason=pauses.get_reason,
         loss_unit=session.model.loss_unit,
         check_metrics=trainer.step.model.family.check_metrics,
@@ -253,6 +265,7 @@ async def run_loop(
     *,
     niceness: int = 0,
     save_position: Callable[[Position], None] | None = None,
+    prepare_step: Callable[[float], bool] | None = None,
     idle: IdleDetector | None = None,
 ) -> None:
     """Run the trainer's loop in `thread`, which has built it. Return once the loop and its last job have ended."""
@@ -269,7 +282,7 @@ async def run_loop(
     )
     try:
         with keep_awake(lambda: worker.is_training and not is_on_battery()):
-            await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position))
+            await asyncio.wrap_future(thread.submit(trainer.run, hook, save_position, prepare_step))
     except BaseException:
         # A background job may be waiting for a loss from the loop, or for the end of a pause. End those waits,
         # because `jobs.close` waits for the job.

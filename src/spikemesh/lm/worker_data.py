@@ -37,7 +37,8 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import read_with_backup, write_with_backup
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.folder import DATA_CACHE, DATASET, POSITION, RunFolder
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.run.monitor.statistics import DatasetStatistics
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import format_bytes, format_count
@@ -53,6 +54,9 @@ PREFIX_BYTES = 4096
 
 START_BYTES = MIX_BYTES + 2 * PIECE_BYTES
 """About what a worker downloads before it has read anything: its open pieces, and the next one."""
+
+MAX_CHECK_ATTEMPTS = 3
+"""The attempts to find out whether a node may read the run's dataset. It continues even if they all fail."""
 
 MIN_REPORTED_WAIT_S = 30.0
 """Loading the first pieces takes some seconds, which is not worth a warning."""
@@ -94,6 +98,7 @@ class WorkerDataset:
         saved: What to save in the node's folder, if the dataset is the worker's own.
         summary: What was found in the worker's own dataset, if it has just been sampled.
         has_conversations: Whether that sample depends on the chat template.
+        replacement: The value of `Settings.dataset` that has named it, if any.
     """
 
     name: str
@@ -104,6 +109,7 @@ class WorkerDataset:
     saved: SavedDataset | None = None
     summary: Notice | None = None
     has_conversations: bool = False
+    replacement: bytes | None = None
 
     @property
     def is_remote(self) -> bool:
@@ -111,6 +117,11 @@ class WorkerDataset:
 
     def open_files(self, retrier: Retrier) -> DatasetFiles:
         return DatasetFiles(self.listing, retrier, self.permissions)
+
+    def check_allowed(self) -> None:
+        """Raise `DataError` if the dataset needs a permission that the node's options do not give."""
+        if self.is_remote:
+            self.open_files(Retrier(MAX_CHECK_ATTEMPTS)).check_allowed()
 
     def describe(self, bytes_per_token: float) -> Notice:
         """Return the event that says what the worker trains on, and what it will download."""
@@ -133,9 +144,9 @@ class WorkerDataset:
         )
 
 
-def get_run_dataset(genesis: Genesis, config: NodeConfig) -> WorkerDataset:
+def get_run_dataset(genesis: Genesis, config: NodeConfig, settings: Settings = UNCHANGED) -> WorkerDataset:
     """Return the dataset that a run names, without reading it. Raise `DataError` if each worker must bring its own."""
-    dataset = read_run_dataset(genesis)
+    dataset = read_run_dataset(genesis, settings)
     if dataset.source is None:
         raise DataError(
             f"the run {genesis.name!r} does not include a dataset, so each worker brings its own.",
@@ -150,6 +161,7 @@ def get_run_dataset(genesis: Genesis, config: NodeConfig) -> WorkerDataset:
         permissions=Permissions(private_addresses=config.allow_private_addresses, hub_repo=config.hub_token_for),
         num_bytes=dataset.num_text_bytes,
         held_out=dataset.validation,
+        replacement=settings.dataset,
     )
 
 
@@ -256,7 +268,7 @@ class OpenDataset:
     ) -> None:
         if dataset.saved is not None:
             write_with_backup(folder.path / DATASET, msgspec.json.encode(dataset.saved))
-        self._dataset = dataset
+        self.dataset = dataset
         self._position_path = folder.path / POSITION
         self._files = dataset.open_files(Retrier())
         cache = folder.path / DATA_CACHE
@@ -282,7 +294,7 @@ class OpenDataset:
         outage = self._files.retrier.outage
         notices = list(self._describe_skipped())
         if outage is not None:
-            text = f"cannot read {self._dataset.name}: {outage.problem}"
+            text = f"cannot read {self.dataset.name}: {outage.problem}"
             hint = join_sentences(outage.hint, "The node keeps trying, and trains on what it has.")
             notices.append(Notice.warning(Code.DATASET_UNREACHABLE, text, hint=hint, reason=outage.problem))
         wait_reason = None
@@ -291,8 +303,9 @@ class OpenDataset:
             if outage is not None:
                 text += f" ({outage.problem})"
             wait_reason = Notice.warning(Code.PAUSED_FOR_DATA, text)
-        num_downloaded_bytes = self._files.num_read_bytes if self._dataset.is_remote else 0
-        return ReaderStatus(wait_reason, tuple(notices), num_downloaded_bytes)
+        num_downloaded_bytes = self._files.num_read_bytes if self.dataset.is_remote else 0
+        statistics = DatasetStatistics(name=self.dataset.name, num_bytes=self.dataset.num_bytes)
+        return ReaderStatus(wait_reason, tuple(notices), num_downloaded_bytes, statistics)
 
     def _describe_skipped(self) -> Iterator[Notice]:
         skipped = self.pieces.reader.skipped

@@ -183,9 +183,14 @@ class _TimedTrainer(Trainer):
         self._step_end_s = time.perf_counter()
         self._evaluation_s = 0.0  # Since the end of the last step.
 
-    def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
+    def run(
+        self,
+        hook: StepHook,
+        save_position: Callable[[Position], None] | None = None,
+        prepare_step: Callable[[float], bool] | None = None,
+    ) -> None:
         self._hook = hook
-        super().run(hook, save_position)
+        super().run(hook, save_position, prepare_step)
 
     def compute_loss(self, theta: Vector) -> float:
         start_s = time.perf_counter()

@@ -6,6 +6,8 @@ text, and for the spiking model a *raster* that shows which neurons fired at eac
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
@@ -20,9 +22,12 @@ from spikemesh.lm.sampling import ModuleSampler
 from spikemesh.lm.validation import make_scorer
 from spikemesh.models.loading import ARCHITECTURE, load_model_file
 from spikemesh.models.spiking.inference.shading import shade_events, spread_indices
+from spikemesh.notices import Notice
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.costs.usage import Costs
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Roster
 from spikemesh.utils.units import BITS_PER_BYTE
 
 NUM_BYTES = 240
@@ -78,6 +83,23 @@ def _generate(genesis: Genesis, theta: npt.NDArray[np.float32], *, seed: int) ->
     return trace.text, layers
 
 
+# The next two modules are slow to import, and only a few of the admin's commands need them.
+
+
+def _describe_new_dataset(
+    genesis: Genesis, config: NodeConfig, location: str | Path, column: str
+) -> tuple[bytes, list[Notice]]:
+    from spikemesh.lm.steering import describe_new_dataset
+
+    return describe_new_dataset(genesis, config, location, column)
+
+
+def _estimate_typical_costs(roster: Roster) -> Costs:
+    from spikemesh.lm.plan.usage import estimate_typical_costs
+
+    return estimate_typical_costs(roster)
+
+
 LANGUAGE_MODEL = ModelFunctions(
     applies_to=has_family,
     loss_unit=BITS_PER_BYTE,
@@ -85,6 +107,8 @@ LANGUAGE_MODEL = ModelFunctions(
     make_evaluator=make_evaluator,
     make_scorer=make_scorer,
     make_pooling_model=make_pooling_model,
+    describe_new_dataset=_describe_new_dataset,
+    estimate_typical_costs=_estimate_typical_costs,
     sample=sample_model,
     load=load_model_file,
 )

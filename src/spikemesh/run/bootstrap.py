@@ -29,25 +29,40 @@ from spikemesh.errors import (
     join_sentences,
 )
 from spikemesh.notices import Code, Notice
-from spikemesh.run.folder import RunFolder, advise_download
+from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.swarm.clock import run_in_thread
-from spikemesh.swarm.codec import Hello, TensorFileLayout, Welcome, check_tensors, open_vectors, sign_proof
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.codec import (
+    DecisionsReply,
+    GetDecisions,
+    Hello,
+    TensorFileLayout,
+    Welcome,
+    check_tensors,
+    compute_run_id,
+    open_vectors,
+    sign_proof,
+)
+from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_new_decisions, decode_stored_roster
+from spikemesh.swarm.crdt import Genesis, Roster
 from spikemesh.swarm.events import EventBus, describe_damaged_file
 from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.store_protocol import ROSTER_KEY
 from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.sync.bucket.client import BucketClient
+from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
 from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.multipart import DiskPartCache, PartCache
 from spikemesh.swarm.sync.peers import to_peer_address, to_peer_info
 from spikemesh.swarm.sync.relaying import SourceSearch
-from spikemesh.swarm.sync.rpc import call_peer, fetch_genesis
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
 from spikemesh.utils.units import format_bytes, quote_path
 
 Tensors = Mapping[str, Vector]
+
+DECISIONS_TIMEOUT_S = REQUEST_TIMEOUT_S + MAX_ROSTER_BYTES / MIN_BYTES_PER_S
 
 
 class Contact(NamedTuple):
@@ -79,7 +94,7 @@ async def load_or_fetch_genesis(
     transport: Transport,
     buckets: Sequence[BucketClient],
     contact: Contact | None,
-    accept: Callable[[Genesis], None] = lambda _: None,
+    accept: Callable[[Genesis], Awaitable[None]] = lambda _: asyncio.sleep(0),
 ) -> Genesis:
     """Return the folder's genesis. If there is none, download it from a bucket or the ticket's peer and save it.
 
@@ -87,14 +102,55 @@ async def load_or_fetch_genesis(
     """
     if folder.has_genesis or contact is None:
         genesis = folder.read_genesis()
-        await asyncio.to_thread(accept, genesis)
+        await accept(genesis)
         return genesis
     sources = [partial(bucket.fetch_genesis, contact.run_id) for bucket in buckets]
     sources += [partial(_fetch_genesis_from_peer, transport, peer, contact) for peer in contact.dialable_peers]
     genesis = await _try_in_order(*sources)
-    await asyncio.to_thread(accept, genesis)
+    await accept(genesis)
     folder.write_genesis(genesis)
     return genesis
+
+
+async def load_or_fetch_roster(
+    store: Store, transport: Transport, buckets: Sequence[BucketClient], genesis: Genesis, contact: Contact | None
+) -> Roster:
+    """Return the admin's decisions. A new node asks the ticket's sources, and takes the first valid answer.
+
+    A source can hide decisions. The node then learns of them later, and treats them like any change of the run.
+    """
+    run_id = compute_run_id(genesis)
+    with explain_foreign_records(store.folder):
+        roster = decode_stored_roster(store.get_value(ROSTER_KEY) or b"", genesis, run_id)
+    if contact is None or RunFolder(store.folder).read_node_id() is not None:
+        return roster
+
+    requests = [_fetch_decisions_from_bucket(bucket) for bucket in buckets]
+    requests += [_fetch_decisions_from_peer(transport, peer) for peer in contact.dialable_peers]
+    tasks = list(map(asyncio.ensure_future, requests))
+    try:
+        for answer in asyncio.as_completed(tasks, timeout=DECISIONS_TIMEOUT_S):
+            with contextlib.suppress(TransportError, InvalidData, TimeoutError):
+                return roster.insert(decode_new_decisions(await answer, roster, genesis, run_id=run_id))
+    finally:
+        for task in tasks:
+            task.cancel()
+    return roster
+
+
+async def _fetch_decisions_from_peer(transport: Transport, peer: PeerAddress) -> Sequence[bytes]:
+    reply = await call_peer(transport, peer, GetDecisions(), DecisionsReply, DECISIONS_TIMEOUT_S)
+    return reply.decisions
+
+
+async def _fetch_decisions_from_bucket(bucket: BucketClient) -> Sequence[bytes]:
+    wires = []
+    free_bytes = MAX_ROSTER_BYTES
+    for digest in await bucket.list_hashes(Folder.DECISIONS):
+        wire = await bucket.get(name_by_hash(Folder.DECISIONS, digest), free_bytes) or b""
+        free_bytes -= len(wire)
+        wires.append(wire)
+    return wires
 
 
 def _make_hello(transport: Transport, contact: Contact) -> Hello:

@@ -19,6 +19,7 @@ data-cache/         The text of the pieces of the dataset that the node is readi
 validation.msgpack  The text of the run's validation set, if the run's dataset is private and this node has created it.
 peers.json          The last known addresses of other nodes, members first, and their proofs of membership.
 port                The port that the node last listened on.
+accepted-costs      The admin's decisions whose costs the user has accepted (see `consent`).
 backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
 pause.json          Exists while the user has paused training.
@@ -79,6 +80,7 @@ OPTIMIZER = "optimizer"
 VALIDATION = "validation.msgpack"
 PEERS = "peers.json"
 PORT = "port"
+ACCEPTED = "accepted-costs"
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):

@@ -13,19 +13,21 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from spikemesh.errors import ModelMismatch, StoreBusy, check_is_list, require_extras
+from spikemesh.notices import Notice
 from spikemesh.run.admin.history import (
-    BudgetStatus,
     LogEntry,
     Members,
     check_update_prefix,
     find_key,
     find_update,
-    read_budget,
     read_log,
     read_members,
 )
 from spikemesh.run.admin.outcome import Outcome
+from spikemesh.run.admin.steering import RunSettings, count_step_tokens, find_rollback_target, read_settings
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
@@ -34,7 +36,8 @@ from spikemesh.run.monitor.statistics import NodeStatistics, ValidationPoint, de
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.codec.decisions import find_settings_problems
+from spikemesh.swarm.crdt import UNCHANGED, RecordSet, Settings
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddSealer,
@@ -43,7 +46,7 @@ from spikemesh.swarm.crdt.moderation import (
     RemoveSealer,
     Retract,
     Rollback,
-    SetBudget,
+    Steer,
 )
 from spikemesh.utils.units import quote_path
 
@@ -250,29 +253,62 @@ class Run:
         """
         return read_log(self._folder, self._model, limit=limit, measure=measure)
 
-    def budget(self) -> BudgetStatus:
-        """Return the run's budget, and how many of its tokens the workers have trained."""
-        return read_budget(self._folder)
+    def settings(self) -> RunSettings:
+        """Return the run's current settings, and how many tokens of its budget the workers have trained."""
+        return read_settings(self._folder)
 
-    def set_budget(self, tokens: int | str, *, dry_run: bool = False) -> Outcome:
-        """Raise or lower the run's budget. Workers that have finished resume if it leaves something to train.
+    def steer(
+        self,
+        *,
+        tokens: int | str | None = None,
+        lr: float | None = None,
+        round_s: float | None = None,
+        round_steps: int | None = None,
+        data: str | Path | None = None,
+        column: str = "text",
+        dry_run: bool = False,
+    ) -> Outcome:
+        """Change settings with one decision. Workers follow without a restart, even if they have finished.
 
         Args:
-            tokens: The number of tokens from the start of the run, such as `500_000` or `"25B"`.
+            tokens: The budget, counted from the start of the run, such as `500_000` or `"25B"`.
+            lr: The peak learning rate. The schedule keeps its shape.
+            round_s: The length of a guest's round in seconds. Only a public run has guests.
+            round_steps: The number of steps in a member's round.
+            data: A dataset on the Hub or at URLs. The tokenizer and the validation set stay, and a worker that has
+                brought its own data keeps that.
+            column: The column of that dataset's tables that holds the text.
             dry_run: Only return what would happen.
 
         Raises:
-            ValueError: If `tokens` is not a number of tokens.
+            ValueError: If no setting is given, or if a value is out of range.
+            DataError: If the dataset is unusable or local.
 
         Example:
             >>> import spikemesh
             >>> run = spikemesh.open("runs/mine")
-            >>> outcome = run.set_budget("50k")
-            >>> run.budget().budget_tokens
-            50000
+            >>> run.steer(tokens="50k", lr=0.002).changes
+            ('budget 50k tokens', 'learning rate 0.002')
         """
-        action = SetBudget(parse_tokens(tokens))
-        return self._moderate(lambda _: action, dry_run=dry_run)
+        genesis = self._folder.read_genesis()
+        changes = Settings(
+            budget_tokens=None if tokens is None else parse_tokens(tokens),
+            learning_rate=None if lr is None else float(lr),
+            round_s=None if round_s is None else float(round_s),
+            round_tokens=None if round_steps is None else int(round_steps) * count_step_tokens(genesis),
+        )
+        for problem in find_settings_problems(changes):
+            raise ValueError(problem)
+        notices: list[Notice] = []
+        if data is not None:
+            describe = self._model.for_run(genesis).describe_new_dataset
+            if describe is None:
+                raise ModelMismatch("this run has no dataset, because each worker's own script chooses its data.")
+            description, notices = describe(genesis, self._folder.read_config(), data, column)
+            changes = replace(changes, dataset=description)
+        if changes == UNCHANGED:
+            raise ValueError("expected at least one setting to change")
+        return self._moderate(lambda _: Steer(changes), dataset_notices=tuple(notices), dry_run=dry_run)
 
     def invite(self, name: str) -> str:
         """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.
@@ -376,16 +412,29 @@ class Run:
 
         return self._moderate(make_action, force=force, dry_run=dry_run)
 
-    def rollback(self, update: str | Path, *, force: bool = False, dry_run: bool = False) -> Outcome:
+    def rollback(
+        self,
+        update: str | Path | None = None,
+        *,
+        to_tokens: int | str | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> Outcome:
         """Return the run to its state before an update. Workers continue from there with a fresh optimizer state.
 
         Args:
             update: The id of the first update to remove, from `log`. The first few hex digits suffice. Or the path of
                 a restore point, to return to exactly that model even if the deltas since then are gone. A file that a
                 member has sent is validated and copied into the node's `restore-points` folder, also in a dry run.
+            to_tokens: Instead of `update`, return to the last model with at most this many tokens. If the deltas since
+                then are gone, that is the newest such restore point.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return how much work would be lost, and the evaluation loss either way.
         """
+        if update is None and to_tokens is not None:
+            update = find_rollback_target(self._folder, parse_tokens(to_tokens))
+        elif update is None or to_tokens is not None:
+            raise ValueError("expected either an update or a number of tokens")
         if not isinstance(update, Path):
             _check_is_text(update)
         if isinstance(update, Path) or update.endswith(".zip"):
@@ -405,14 +454,16 @@ class Run:
         *,
         restore: str | Path | None = None,
         force: bool = False,
+        dataset_notices: tuple[Notice, ...] = (),
         dry_run: bool,
     ) -> Outcome:
         from spikemesh.run.admin import commands
 
         def confirm(preview: Outcome) -> bool:
-            return self._confirm(preview) and not dry_run
+            return self._confirm(replace(preview, dataset_notices=dataset_notices)) and not dry_run
 
-        return commands.moderate(self._folder, self._model, make_action, confirm, restore=restore, force=force)
+        outcome = commands.moderate(self._folder, self._model, make_action, confirm, restore=restore, force=force)
+        return replace(outcome, dataset_notices=dataset_notices)
 
     def __enter__(self) -> Run:
         return self

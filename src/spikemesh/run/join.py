@@ -20,9 +20,11 @@ from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact
-from spikemesh.run.capacity import check_join
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
+from spikemesh.run.costs.capacity import check_join
+from spikemesh.run.costs.consent import Consent, accept_costs
+from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
 from spikemesh.run.default_folder import get_default_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
@@ -31,9 +33,8 @@ from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
-from spikemesh.run.usage import TrainingUsage, describe_usage
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Roster, Settings
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.events import EventBus, Listener
 from spikemesh.swarm.identity import Identity
@@ -54,11 +55,10 @@ class Training(Protocol):
     def state_bytes(self) -> int:
         """The size of the training state that is saved after each round. `accept_run` determines it."""
 
-    @property
-    def usage(self) -> TrainingUsage | None:
-        """What training will use of this machine, if that is known. `accept_run` determines it."""
+    def estimate_usage(self, genesis: Genesis, settings: Settings) -> TrainingUsage | None:
+        """After `accept_run`, return what training will use of this machine, if that is known."""
 
-    def accept_run(self, genesis: Genesis) -> Training | None:
+    def accept_run(self, genesis: Genesis, settings: Settings) -> Training | None:
         """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
 
     async def make_worker(self, session: NodeSession) -> Worker:
@@ -188,17 +188,20 @@ async def run_node(
     contact = plan.contact
     training = plan.training
 
-    def accept_run(genesis: Genesis, events: EventBus) -> None:
+    def accept_run(roster: Roster, events: EventBus) -> None:
         nonlocal training
+        genesis = roster.genesis
         if plan.check_run is not None and not plan.folder.has_genesis:
             plan.check_run(genesis)
-        training = training and training.accept_run(genesis)
+        training = training and training.accept_run(genesis, roster.settings)
         state_bytes = None if training is None else training.state_bytes
         check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)
         is_new = contact is not None and plan.folder.read_node_id() is None
-        if is_new and (training is None or training.usage is not None):
-            usage = None if training is None else training.usage
-            events.emit(describe_usage(plan.folder.path, genesis, plan.config, usage))
+        if is_new:
+            usage = None if training is None else training.estimate_usage(genesis, roster.settings)
+            if training is None or usage is not None:
+                events.emit(describe_usage(plan.folder.path, roster, plan.config, usage))
+            accept_costs(plan.folder, roster)
 
     was_sealer = False
     while True:  # The node starts again with a new key if it finds that its folder was copied.
@@ -297,8 +300,14 @@ async def _run_tasks(
         was_sealer: Whether the node was a sealer until it took a new key. With the admin key, it becomes one again.
     """
     node = session.node
+
+    def estimate_own_costs(roster: Roster) -> Costs:
+        usage = None if training is None else training.estimate_usage(roster.genesis, roster.settings)
+        return estimate_costs(roster, session.config, usage)
+
     try:
         async with asyncio.TaskGroup() as group:
+            group.create_task(Consent(node, session.folder, estimate_own_costs).run())
             group.create_task(_enforce_time_limit(session))
             group.create_task(session.relay.run())
             group.create_task(session.sealing.run())

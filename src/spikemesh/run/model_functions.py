@@ -10,10 +10,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.notices import Notice
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.costs.usage import Costs
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.model_sample import ModelSample
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Roster, Settings
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import Score
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
@@ -35,9 +37,12 @@ class ModelFunctions:
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
         make_pooling_model: Returns the functions with which a node with these options would screen the updates of
-            guests (workers without an invite). If the last argument says that it is a sealer already, this raises a
+            guests (workers without an invite). If the third argument says that it is a sealer already, this raises a
             `SpikemeshError` unless they can work.
         make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
+        describe_new_dataset: Checks a dataset and its text column for the admin's node. Returns the value of
+            `Settings.dataset`, and what the admin should know.
+        estimate_typical_costs: Returns what a typical worker uses under these decisions.
         sample: Generates text for the dashboard from the weights, their digest and their number of updates.
         load: Returns the merged weights in a node's folder as a torch module.
     """
@@ -45,9 +50,11 @@ class ModelFunctions:
     applies_to: Callable[[Genesis], bool] = lambda _: True
     loss_unit: LossUnit = UNKNOWN_LOSS_UNIT
     check_eval_data: Callable[[str | Path, str], None] | None = None
-    make_evaluator: Callable[[Genesis, NodeConfig], Evaluator] | None = None
-    make_pooling_model: Callable[[Genesis, NodeConfig, bool], PoolingModel] | None = None
+    make_evaluator: Callable[[Genesis, NodeConfig, Settings], Evaluator] | None = None
+    make_pooling_model: Callable[[Genesis, NodeConfig, bool, Settings], PoolingModel] | None = None
     make_scorer: Callable[[Genesis, RunFolder], Score] | None = None
+    describe_new_dataset: Callable[[Genesis, NodeConfig, str | Path, str], tuple[bytes, list[Notice]]] | None = None
+    estimate_typical_costs: Callable[[Roster], Costs] | None = None
     sample: Callable[[Genesis, npt.NDArray[np.float32], bytes, int], ModelSample] | None = None
     load: Callable[[Path], Any] | None = None
 

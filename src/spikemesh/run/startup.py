@@ -26,10 +26,10 @@ import msgspec
 
 from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable, StoreError
 from spikemesh.notices import Code, Notice
-from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights
-from spikemesh.run.capacity import check_pooling
+from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights, load_or_fetch_roster
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_duration
+from spikemesh.run.costs.capacity import check_pooling
 from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
@@ -42,7 +42,7 @@ from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Roster
 from spikemesh.swarm.events import EventBus, Listener, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -95,7 +95,7 @@ async def open_node(
     listeners: Sequence[Listener] = (),
     save_config: bool = True,
     cleanup: FolderCleanup | None = None,
-    accept_run: Callable[[Genesis, EventBus], None] = lambda *_: None,
+    accept_run: Callable[[Roster, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
@@ -114,8 +114,9 @@ async def open_node(
             one command does neither.
     """
 
-    def accept(genesis: Genesis) -> None:
-        accept_run(genesis, events)
+    async def accept(genesis: Genesis) -> None:
+        roster = await load_or_fetch_roster(store, transport, buckets, genesis, contact)
+        await asyncio.to_thread(accept_run, roster, events)
         if save_config:  # This happens only now, so that options that cannot work are not remembered.
             folder.write_config(config)
 
@@ -147,7 +148,9 @@ async def open_node(
             pooling = None
             if is_serving and genesis.is_public:
                 is_sealer = identity.id in ledger.roster.sealers
-                pooling = await asyncio.to_thread(_make_pooling_model, model, genesis, config, is_sealer=is_sealer)
+                pooling = await asyncio.to_thread(
+                    _make_pooling_model, model, ledger.roster, config, is_sealer=is_sealer
+                )
                 if is_sealer and pooling is None:
                     events.emit(_describe_missing_pooling())
                 elif is_sealer and (warning := check_pooling(folder.path, genesis, config=config)) is not None:
@@ -346,13 +349,13 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
 
 
 def _make_pooling_model(
-    model: ModelFunctions, genesis: Genesis, config: NodeConfig, *, is_sealer: bool
+    model: ModelFunctions, roster: Roster, config: NodeConfig, *, is_sealer: bool
 ) -> PoolingModel | None:
     """Return how the node screens the updates of guests (uninvited workers), or None if it has no code for that."""
     if model.make_pooling_model is None:
         return None
     try:
-        return model.make_pooling_model(genesis, config, is_sealer)
+        return model.make_pooling_model(roster.genesis, config, is_sealer, roster.settings)
     except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
         if is_sealer:
             raise

@@ -16,8 +16,8 @@ from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.diloco.rounds.worker import MIN_FRUITLESS_ROUNDS, Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.notices import Code
-from spikemesh.swarm.crdt import Roster
-from spikemesh.swarm.crdt.moderation import BanInvite, BanKey, SetBudget
+from spikemesh.swarm.crdt import Roster, Settings
+from spikemesh.swarm.crdt.moderation import BanInvite, BanKey, Steer
 from tests.support.sim.fixtures import make_update, peer_id
 from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
@@ -92,12 +92,12 @@ def test_workers_follow_the_budget_up_and_down(tmp_path: Path, backend: str) -> 
         await wait_until_done(mesh, [worker])
         assert trainer.progress == pytest.approx([step / 6 for step in range(6)])
 
-        await mesh.decide(SetBudget(100 * ROUND_TOKENS))
+        await mesh.decide(Steer(Settings(budget_tokens=100 * ROUND_TOKENS)))
         await mesh.settle(4)
         assert trainer.progress[6] == pytest.approx(2 / 100) and trainer.num_resets == 0
         assert worker.statistics().eta_s == pytest.approx(96 * ROUND_S, rel=0.05)
 
-        await mesh.decide(SetBudget(ROUND_TOKENS))
+        await mesh.decide(Steer(Settings(budget_tokens=ROUND_TOKENS)))
         await wait_until_done(mesh, [worker])
         await mesh.settle()
         assert admin.ledger.records.num_visible <= 6
@@ -122,7 +122,7 @@ def test_late_worker_trains_only_what_is_left(tmp_path: Path, num_earlier: int, 
 
 
 @each_backend
-def test_update_that_claims_more_than_a_round_is_rejected(backend: str) -> None:
+def test_update_that_claims_more_than_a_round_counts_only_once_rounds_are_that_long(backend: str) -> None:
     async def scenario(mesh: Mesh) -> None:
         admin = await mesh.join(0)
         cheater = await mesh.join(1)
@@ -130,8 +130,13 @@ def test_update_that_claims_more_than_a_round_is_rejected(backend: str) -> None:
         assert not await cheater.publish(*excessive)
         with mock.patch.object(Roster, "admits", return_value=True):  # A cheater's node does not check its updates.
             assert await cheater.publish(*excessive)
-        await mesh.wait_until(lambda: admin.admission.num_rejected > 0, timeout_s=60)
+        await admin.admission.admit([excessive[0].wire], cheater.transport.address)
+        await admin.clock.sleep(60)
         assert admin.ledger.records.num_tokens == 0
+
+        # An honest update can overtake the decision in the same way, so it must not be rejected for good.
+        await mesh.decide(Steer(Settings(round_tokens=2 * ROUND_TOKENS)))
+        await mesh.wait_until(lambda: admin.ledger.records.num_tokens == ROUND_TOKENS + 1, timeout_s=300)
 
     run_in_mesh(backend, scenario, genesis=make_budget_genesis(1))
 

@@ -22,8 +22,8 @@ from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.config import DevicePlan
-from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
 from spikemesh.run.config.parsing import parse_tokens
+from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s

@@ -13,7 +13,7 @@ from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights
 from spikemesh.models.spiking.model.file_format import save_weights
 from spikemesh.models.spiking.size import count_operations, estimate_spiking_size
-from spikemesh.run.capacity import Footprint
+from spikemesh.run.costs.capacity import Footprint
 from spikemesh.utils.units import format_bytes
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 

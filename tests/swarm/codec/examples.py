@@ -14,8 +14,10 @@ from spikemesh.swarm.codec import (
     TOP_K,
     BlobPart,
     Codebook,
+    DecisionsReply,
     GenesisReply,
     GetBlob,
+    GetDecisions,
     GetGenesis,
     GetPartHashes,
     Hello,
@@ -50,12 +52,14 @@ from spikemesh.swarm.crdt import (
     Removal,
     ResetRef,
     Roster,
+    Settings,
+    Steering,
     SyncMessage,
     Update,
 )
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import ShareRange, hash_removals
-from spikemesh.swarm.crdt.roster import Budget, HistoryReset, Revocation
+from spikemesh.swarm.crdt.roster import HistoryReset, Revocation
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, BufferSpec, TensorSpec, find_chunk_bounds
 
 CHUNK = CHUNK_COORDINATES
@@ -153,7 +157,7 @@ RESET_DECISION = sign_decision(
             removed_sealers=(b"\x01" * 32,),
             removed_sample=(POOL.id,),
         ),
-        budget=Budget(1, 50_000_000_000),
+        steering=Steering(1, Settings(budget_tokens=50_000_000_000, learning_rate=0.01, dataset=b"list")),
     ),
     GENESIS,
     ADMIN_KEY,
@@ -204,6 +208,8 @@ MESSAGES: tuple[Message, ...] = (
     HELLO,
     Welcome(peers=(PEER, RELAYED_PEER), name="Bo", software="0.2.0", is_training=True, proof=PROOF),
     GetGenesis(run_id=RUN_ID),
+    GetDecisions(),
+    DecisionsReply(decisions=(DECISION.wire,)),
     GenesisReply(data=encode_genesis(GENESIS)),
     SYNC,
     GetBlob(hash=b"\x02" * 32, offset=100, length=250),

@@ -11,10 +11,9 @@ from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
 from spikemesh.run.admin.outcome import compare
-from spikemesh.swarm.crdt import Decision, DecisionBody, Manifest, RecordSet, tallies
-from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback, SetBudget, decide
+from spikemesh.swarm.crdt import Decision, DecisionBody, Manifest, RecordSet, Settings, Steering, tallies
+from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback, Steer, decide
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.swarm.crdt.roster import Budget
 from spikemesh.ui.cli.render.moderation import confirm_preview
 from tests.support.sim.fixtures import GENESIS, RUN_ID, make_entry
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, Seal, apply, make_manifest, make_pool, make_record
@@ -31,7 +30,7 @@ def test_rival_budgets_resolve_identically_and_a_later_decision_beats_them_all(
     decisions: list[Decision] = []
     for num_tokens in budgets:
         known = [decision for decision in decisions if data.draw(st.booleans())]
-        draft = decide(INITIAL.with_decisions(known), SetBudget(num_tokens))
+        draft = decide(INITIAL.with_decisions(known), Steer(Settings(budget_tokens=num_tokens)))
         assert draft.records.budget_tokens == num_tokens
         decisions.append(draft.decision)
 
@@ -40,15 +39,22 @@ def test_rival_budgets_resolve_identically_and_a_later_decision_beats_them_all(
     for decision in data.draw(st.permutations(decisions * 2)):
         theirs = theirs.with_decisions([decision])
     assert ours.budget_tokens == theirs.budget_tokens in budgets
-    assert decide(ours, SetBudget(5000)).records.budget_tokens == 5000
+    assert decide(ours, Steer(Settings(budget_tokens=5000))).records.budget_tokens == 5000
 
 
 def test_run_without_a_budget_cannot_get_one() -> None:
     """Its updates may claim any number of tokens, so one of them could end it."""
     records = RecordSet.initial(GENESIS, RUN_ID)
     with pytest.raises(ModerationError):
-        decide(records, SetBudget(1))
-    signed_anyway = Decision.draft(DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, budget=Budget(1, 1)))
+        decide(records, Steer(Settings(budget_tokens=1)))
+    signed_anyway = Decision.draft(
+        DecisionBody(
+            run_id=RUN_ID,
+            seq=1,
+            num_updates=0,
+            steering=Steering(1, Settings(budget_tokens=1, learning_rate=0.01, dataset=b"list")),
+        )
+    )
     assert records.with_decisions([signed_anyway]).budget_tokens is None
 
 

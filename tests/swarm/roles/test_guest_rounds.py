@@ -16,8 +16,8 @@ from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import diagnose, find_notices
-from spikemesh.swarm.crdt import Genesis
-from spikemesh.swarm.crdt.moderation import AddSealer, Rollback, SetBudget
+from spikemesh.swarm.crdt import Genesis, Settings
+from spikemesh.swarm.crdt.moderation import AddSealer, Rollback, Steer
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import MIN_UPDATES_PER_BUDGET
 from spikemesh.swarm.roles import guest_places
@@ -203,7 +203,7 @@ def test_guest_at_its_limit_waits_in_silence_and_follows_a_raised_budget(tmp_pat
             await mesh.clock.sleep(1)
             assert guest.worker.statistics().state == "training"
         assert [pool.num_tokens for pool in list_pools(sealer)] == [5 * STEP_TOKENS] * 4
-        await mesh.decide(SetBudget(make_genesis(8).budget_tokens))
+        await mesh.decide(Steer(Settings(budget_tokens=make_genesis(8).budget_tokens)))
         await guest.wait_for_credit(mesh)
         assert list_pools(sealer)[-1].num_tokens == 8 * STEP_TOKENS and guest.num_lost_steps == 0
 

@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from spikemesh.errors import DataError
 from spikemesh.notices import Code
 from spikemesh.swarm.codec.curve import sign_point
+from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
-from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, SetBudget
+from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, Steer
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import scorer
 from spikemesh.swarm.roles.scorer import MAX_PERIOD_S, POINTS_PER_BUDGET, REST_RATIO
@@ -252,7 +253,7 @@ def test_removing_updates_cuts_the_curve_for_good(backend: str) -> None:
         old = member.ledger.records.curve
 
         # After a retraction, the finished run's last point must be about the new model, although the tokens fit.
-        await mesh.decide(SetBudget(BUDGET - 1))
+        await mesh.decide(Steer(Settings(budget_tokens=BUDGET - 1)))
         await mesh.decide(Retract((ids[0],)))
         await mesh.settle(BUDGET - 1)
         await wait_for_last_point(mesh)

@@ -118,7 +118,7 @@ def test_too_little_memory() -> None:
 def test_a_model_that_does_not_fit(
     doctor: Callable[..., Report], node: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1)
+    monkeypatch.setattr("spikemesh.run.costs.capacity.available_memory_bytes", lambda: 1)
     code, findings = doctor(node.path, "--bind", "127.0.0.1:0")
     assert code != 0 and "only 1 B" in findings["capacity"]["message"]
 

@@ -167,18 +167,18 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
     folder = create_tiny_run(tmp_path / "admin", text, rounds=2).path
 
     def read_budget() -> int:
-        return json.loads(run("admin", "budget", folder, "--json")[1])["budget_tokens"]
+        return json.loads(run("admin", "steer", folder, "--json")[1])["budget_tokens"]
 
-    assert run("admin", "budget", folder, "lots")[0] == 2
-    assert run("admin", "budget", folder, "1.5M", "--dry-run")[0] == 0 and read_budget() == 1024
-    assert run("admin", "budget", folder, "1.5M")[0] == 0 and read_budget() == 1_500_000
-    assert "1.5M" in run("admin", "budget", folder)[1] and "1.5M" in run("status", folder)[1]
+    assert run("admin", "steer", folder, "--tokens", "lots")[0] == 2
+    assert run("admin", "steer", folder, "--tokens", "1.5M", "--dry-run")[0] == 0 and read_budget() == 1024
+    assert run("admin", "steer", folder, "--tokens", "1.5M")[0] == 0 and read_budget() == 1_500_000
+    assert "1.5M" in run("admin", "steer", folder)[1] and "1.5M" in run("status", folder)[1]
 
     add_update(RunFolder(folder), 1, make_noise(RunFolder(folder), 1e-4, 1), num_tokens=500)
-    code, out, err = run("admin", "budget", folder, "500")
+    code, out, err = run("admin", "steer", folder, "--tokens", "500")
     assert code != 0 and "no worker trains any further" in out and "--yes" in err and read_budget() == 1_500_000
     for tokens, options in ((501, []), (500, ["--yes"])):
-        code, out, _ = run("admin", "budget", folder, str(tokens), *options)
+        code, out, _ = run("admin", "steer", folder, "--tokens", str(tokens), *options)
         assert code == 0 and read_budget() == tokens and out.count("that leaves the run") == 1
 
 

@@ -17,10 +17,10 @@ from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
-from spikemesh.run.capacity import STATE_COPIES, WEIGHT_BYTES
+from spikemesh.run.costs.capacity import STATE_COPIES, WEIGHT_BYTES
 from spikemesh.run.pause import PausePolicy
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Settings
 
 STOP_POLL_S = 0.05
 
@@ -49,8 +49,6 @@ class AttachedTraining:
             a new key, because a copy of its folder is using the old one.
     """
 
-    usage = None  # Only the user knows what the loop needs.
-
     def __init__(self, description: ModelDescription, sync_every: int | Literal["auto"]) -> None:
         self.description = description
         self._sync_every = sync_every
@@ -63,7 +61,10 @@ class AttachedTraining:
         num_parameters = sum(spec.num_coordinates for spec in self.description.tensors)
         return TEMPORARY_COPIES * WEIGHT_BYTES * num_parameters // STATE_COPIES
 
-    def accept_run(self, genesis: Genesis) -> AttachedTraining:
+    def estimate_usage(self, genesis: Genesis, settings: Settings) -> None:
+        """Only the user knows what the loop needs."""
+
+    def accept_run(self, genesis: Genesis, settings: Settings) -> AttachedTraining:
         self.description.check_matches(genesis)
         return self
 

@@ -96,7 +96,6 @@ class RoundManager:
     ) -> None:
         self._node = node
         self._ledger = node.ledger
-        self.round_tokens = node.ledger.genesis.round_tokens
         self._node_folder = folder.absolute()
         self._folder = folder / OPTIMIZER
         self._get_user_pause_reason = get_pause_reason
@@ -120,6 +119,11 @@ class RoundManager:
         """Each worker's number of updates at the start of the previous round and of the current round."""
         self.guest = GuestTimer(node)
         self.delay_meter = DelayMeter()
+
+    @property
+    def round_tokens(self) -> int | None:
+        """The tokens in a member's round, or None if the user's own loop decides."""
+        return self._ledger.roster.settings.round_tokens
 
     @property
     def is_guest(self) -> bool:
@@ -176,6 +180,7 @@ class RoundManager:
 
     def _get_run_pause_reason(self) -> Notice | None:
         reason = find_role_pause(self._node.role, self._node_folder, is_public=self._ledger.genesis.is_public)
+        reason = reason or self._ledger.hold
         if reason is None and self._ledger.is_full:
             return Notice.warning(
                 Code.PAUSED_BUDGET_FULL,
@@ -311,9 +316,10 @@ class RoundManager:
         """
         node = self._node
         is_guest = guest_delay is not None
-        if not is_guest and self.round_tokens is not None:
+        max_tokens = self._ledger.roster.max_round_tokens
+        if not is_guest and max_tokens is not None:
             # A guest that has just become a member may have trained more than nodes accept from a member.
-            result = replace(result, num_tokens=min(result.num_tokens, self.round_tokens))
+            result = replace(result, num_tokens=min(result.num_tokens, max_tokens))
         record = sign_record(self._make_update(result, guest_delay), node.context.identity.private_key)
         if is_guest:
             await node.submitter.add(record, result.delta)

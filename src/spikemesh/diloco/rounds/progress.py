@@ -15,17 +15,15 @@ import math
 class ProgressEstimate:
     """Assumes that all workers train as fast as this one, as far as the published updates allow that.
 
-    Args:
-        round_tokens: The number of tokens in one round of one member.
-
     Attributes:
+        round_tokens: The number of tokens in one round of one member. The caller keeps it up to date.
         num_workers: The number of workers that train, including this one. The caller keeps it up to date.
-        worker_tokens: The number of tokens that each of them is assumed to train in a round. A guest, whose rounds are
-            set by time, keeps it up to date.
+        worker_tokens: The number of tokens that each of them is assumed to train in a round. The caller sets it to
+            those of its own last round.
     """
 
     def __init__(self, round_tokens: int) -> None:
-        self._round_tokens = round_tokens
+        self.round_tokens = round_tokens
         self._num_tokens = 0
         self.num_workers = 1
         self.worker_tokens = round_tokens
@@ -46,5 +44,5 @@ class ProgressEstimate:
         self._num_tokens = min(max(self._num_tokens, known_tokens), most_tokens)
 
         # Only whole rounds are published, so the run ends with the round that reaches the budget.
-        final_tokens = math.ceil(budget_tokens / self._round_tokens) * self._round_tokens
+        final_tokens = math.ceil(budget_tokens / self.round_tokens) * self.round_tokens
         return min(1.0, self._num_tokens / final_tokens)

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -77,6 +77,8 @@ class ReaderStatus(NamedTuple):
     notices: tuple[Notice, ...] = ()
     num_downloaded_bytes: int = 0
     """The traffic of this session."""
+    dataset: DatasetStatistics | None = None
+    """The name and the size of the dataset, which the admin may replace."""
 
 
 class Worker:
@@ -125,6 +127,7 @@ class Worker:
         self._check_metrics = check_metrics
         self._restart_hint = restart_hint
         self._dataset = dataset
+        self._before_dataset = _StepTotals()  # The steps of this session that were on earlier datasets.
         self._has_own_data = has_own_data
         self._get_reader_status = get_reader_status
         self._close = close
@@ -236,15 +239,21 @@ class Worker:
 
     @property
     def dataset(self) -> DatasetStatistics | None:
-        """The constructor's `dataset` statistics plus this session's progress, or None if `dataset` was None."""
+        """How much of its current dataset the node has seen, or None if the constructor had no `dataset`."""
         if self._dataset is None:
             return None
         totals = self._totals
+        status = self._get_reader_status()
+        current = status.dataset or self._dataset
+        if (current.name, current.num_bytes) != (self._dataset.name, self._dataset.num_bytes):
+            self._dataset = current
+            self._before_dataset = replace(totals)
+        before = self._before_dataset
         return self._dataset.add_progress(
-            num_steps=totals.num_steps,
-            num_tokens=totals.num_tokens,
-            num_bytes=totals.num_bytes,
-            num_downloaded_bytes=self._get_reader_status().num_downloaded_bytes,
+            num_steps=totals.num_steps - before.num_steps,
+            num_tokens=totals.num_tokens - before.num_tokens,
+            num_bytes=totals.num_bytes - before.num_bytes,
+            num_downloaded_bytes=status.num_downloaded_bytes,
             losses=self.detector.losses,
         )
 

@@ -202,6 +202,11 @@ class SpanStream:
             self._open.remove(piece)
         return np.asarray(tokens)
 
+    def wait_until_idle(self) -> None:
+        """Wait until the background thread has loaded its piece, or has failed."""
+        if self._loading is not None:
+            wait([self._loading])
+
     def _wants_piece(self) -> bool:
         open_bytes = sum(piece.text.num_bytes for piece in self._open)
         if len(self._open) >= MAX_OPEN_PIECES or open_bytes >= MAX_PIECE_BYTES:
@@ -304,6 +309,12 @@ class BatchStream:
             self._prefetch.result()
             self._prefetch = None
         return self._read_spans(timeout_s)
+
+    def wait_until_idle(self) -> None:
+        """Wait until no background thread uses the pieces."""
+        if self._prefetch is not None:
+            wait([self._prefetch])
+        self.spans.wait_until_idle()
 
     def _read_spans(self, timeout_s: float | None) -> bool:
         """Give each row of the next batch a span, unless it has one. Return False after a timeout."""

@@ -33,8 +33,8 @@ from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
-from spikemesh.run.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
-from spikemesh.run.usage import DAY_S
+from spikemesh.run.costs.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
+from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.pooling.limits import compute_max_update_tokens
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS

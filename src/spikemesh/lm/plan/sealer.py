@@ -14,7 +14,7 @@ from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
-from spikemesh.run.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.run.costs.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
 

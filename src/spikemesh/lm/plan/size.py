@@ -1,6 +1,6 @@
 """Estimate the memory, the disk space and the size of the updates that a model asks of a node.
 
-The memory for training comes from `train/memory.py`, and a node's other needs from `run/capacity.py`.
+The memory for training comes from `train/memory.py`, and a node's other needs from `run/costs/capacity.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from spikemesh.lm.train.memory import (
     estimate_scoring_bytes,
     estimate_state_bytes,
 )
-from spikemesh.run.capacity import FOLLOWER_PROCESS_BYTES, Footprint, estimate_host_bytes
+from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES, Footprint, estimate_host_bytes
 
 
 class SizeEstimate(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,14 +1,14 @@
-"""Estimate what a worker will use for training on its chosen device, for the statement of `run/usage.py`."""
+"""Estimate what a worker will use for training on its chosen device, for the statement of `run/costs/usage.py`."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import contextlib
 from typing import TYPE_CHECKING
 
 from spikemesh.lm.data.estimate import estimate_dataset
 from spikemesh.lm.data.listing import Listing
 from spikemesh.lm.data.local import list_standard_library
-from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
 from spikemesh.lm.family import Family
 from spikemesh.lm.plan.planner import (
     CORE_FLOP_PER_S,
@@ -21,13 +21,13 @@ from spikemesh.lm.registry import read_family
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS, DevicePlan, TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_moment_bytes, estimate_state_bytes
 from spikemesh.lm.worker_data import START_BYTES
-from spikemesh.run.capacity import estimate_host_bytes
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.usage import DAY_S, TrainingUsage, describe_usage
+from spikemesh.run.costs.capacity import estimate_host_bytes
+from spikemesh.run.costs.usage import DAY_S, Costs, TrainingUsage, estimate_costs
 from spikemesh.utils.system.process import usable_cores
 
 if TYPE_CHECKING:
-    from spikemesh.swarm.crdt import Genesis
+    from spikemesh.swarm.crdt import Genesis, Roster, Settings
 
 
 def estimate_usage(
@@ -45,8 +45,7 @@ def estimate_usage(
     tokens_per_s = guess_tokens_per_s(family.num_parameters, flop_per_s)
 
     dataset = estimate_dataset(listing)
-    tokens_per_day = min(DAY_S * tokens_per_s, train_config.budget_tokens)
-    text_bytes = START_BYTES + tokens_per_day * estimate_bytes_per_token(family.vocab_size)
+    text_bytes = START_BYTES + DAY_S * tokens_per_s * estimate_bytes_per_token(family.vocab_size)
     return TrainingUsage(
         memory_bytes=PROCESS_BYTES + host_bytes,
         gpu_bytes=device_bytes if plan.device == "cuda" else 0,
@@ -57,14 +56,23 @@ def estimate_usage(
     )
 
 
-def estimate_guest_usage(genesis: Genesis) -> dict[str, int]:
-    """Return the numbers that `describe_usage` gives a typical new worker, which has a GPU if the model is large."""
-    plan = DevicePlan(micro_batch=1)
-    if genesis.num_coordinates >= SMALL_MODEL_PARAMETERS:
-        plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)
-    source = read_run_dataset(genesis).source
+def estimate_run_usage(
+    genesis: Genesis, settings: Settings, plan: DevicePlan, own_listing: Listing | None = None, *, num_threads: int
+) -> TrainingUsage:
+    """Estimate the usage of a worker that trains on `own_listing`, or else on the run's dataset."""
+    source = None
+    with contextlib.suppress(*DATASET_ERRORS):  # A worker downloads nothing of a dataset that it refuses.
+        source = own_listing or read_run_dataset(genesis, settings).source
     # The standard library also stands in for a worker's own files, which need no download either.
     listing = source if isinstance(source, Listing) else list_standard_library()
     train_config = TrainConfig.from_run(genesis.train)
-    training = estimate_usage(read_family(genesis), train_config, plan, listing, num_threads=TYPICAL_CORES)
-    return describe_usage(Path(), genesis, NodeConfig(), training).fields
+    return estimate_usage(read_family(genesis), train_config, plan, listing, num_threads=num_threads)
+
+
+def estimate_typical_costs(roster: Roster) -> Costs:
+    """Return the costs of a new worker with the default options, which has a GPU if the model is large."""
+    plan = DevicePlan(micro_batch=1)
+    if roster.genesis.num_coordinates >= SMALL_MODEL_PARAMETERS:
+        plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)
+    training = estimate_run_usage(roster.genesis, roster.settings, plan, num_threads=TYPICAL_CORES)
+    return estimate_costs(roster, NodeConfig(), training)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterConfig
     from spikemesh.lm.family import Family
     from spikemesh.lm.train import TrainConfig
-    from spikemesh.swarm.crdt import Genesis
+    from spikemesh.swarm.crdt import Genesis, Settings
     from spikemesh.utils.config import BaseConfig
 
 _FILES = {Path(file.name).stem: file for file in files(__name__).iterdir() if file.name.endswith(".toml")}
@@ -128,6 +128,18 @@ def parse_overrides(assignments: Sequence[str]) -> dict[str, object]:
             raise ValueError(f"{key} is given twice")
         overrides[key] = _parse_value(value)
     return overrides
+
+
+def apply_settings(train: TrainConfig, settings: Settings) -> TrainConfig:
+    """Return a copy of `train` with the admin's budget, learning rate and length of a member's round."""
+    from spikemesh.lm.train.config import MAX_INNER_STEPS
+
+    inner_steps = (settings.round_tokens or train.round_tokens) // (train.batch_size * train.seq_len)
+    return train.replace(
+        budget_tokens=settings.budget_tokens or train.budget_tokens,
+        learning_rate=settings.learning_rate or train.learning_rate,
+        inner_steps=max(1, min(inner_steps, MAX_INNER_STEPS)),
+    )
 
 
 def with_budget(overrides: Mapping[str, object], budget_tokens: int | None) -> Mapping[str, object]:

@@ -1,8 +1,8 @@
 """Hyperparameters of the inner training loop: the `[train]` section of a preset.
 
 A worker trains in rounds, and publishes one weight update after each (see `spikemesh.diloco.outer`). A member's round
-is `inner_steps` optimizer steps, and a guest's is set by time. This config is part of the run's immutable description,
-so all workers use the same values.
+is `inner_steps` optimizer steps, and a guest's is set by time. This config is part of the run's description, so all
+workers use the same values. The admin can change a few of them (`lm.presets.apply_settings`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from spikemesh.utils.config import BaseConfig
 SMALL_MODEL_PARAMETERS = 1 << 21
 """Below this size, matrix products are too small a part of a step for "auto" to choose a GPU or 16 bits on a CPU."""
 MAX_BATCH_TOKENS = 1 << 22
+MAX_INNER_STEPS = 1 << 16
 
 MIN_SCREENING_TOKENS = 3072
 """A sealer on a CPU screens updates on this much text, about 8 kB. That suffices to tell most updates from noise."""
@@ -45,7 +46,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         1_000_000
     )
     """The budget that a run starts with. The admin can change it, so a worker reads the current one from its node."""
-    inner_steps: Annotated[int, Meta(ge=1, le=1 << 16, description="Steps in a member's round.")] = 20
+    inner_steps: Annotated[int, Meta(ge=1, le=MAX_INNER_STEPS, description="Steps in a member's round.")] = 20
     """A round should last much longer than an update takes to reach the other workers."""
     batch_size: Annotated[int, Meta(ge=1, le=1 << 16, description="Sequences per step.")] = 8
     seq_len: Annotated[int, Meta(ge=2, le=1 << 16, description="Tokens per sequence.")] = 128

@@ -29,7 +29,7 @@ from spikemesh.lm.train.memory import (
 )
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.notices import Notice
-from spikemesh.run.capacity import estimate_host_bytes
+from spikemesh.run.costs.capacity import estimate_host_bytes
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 

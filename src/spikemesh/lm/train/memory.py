@@ -1,7 +1,7 @@
 """Estimate the memory that training needs, from a model's shapes and its family's estimate of the activations.
 
-`train/device.py` chooses a micro-batch from these estimates, and `lm/plan` reports them. `run/capacity.py` estimates
-what a node needs apart from training. A family's own optimizers are assumed to need as much as AdamW.
+`train/device.py` chooses a micro-batch from these estimates, and `lm/plan` reports them. `run/costs/capacity.py`
+estimates what a node needs apart from training. A family's own optimizers are assumed to need as much as AdamW.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 
 from spikemesh.lm.family import LOSS_BYTES_PER_LOGIT, Family
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
-from spikemesh.run.capacity import WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system.memory import keep_freed_memory
 
 USABLE_FRACTION = 0.85

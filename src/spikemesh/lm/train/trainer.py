@@ -124,6 +124,7 @@ class Trainer(LocalModel):
         self.train_config = train_config
         # This starts a download, which then overlaps with building the model.
         self.batches = stream_batches(text, family.tokenizer, train_config, seed=seed, position=position)
+        self._seed = seed
         self.data_wait_s = 0.0
         with explain_out_of_memory():
             self.model = load_module(family, initial_weights)
@@ -156,17 +157,42 @@ class Trainer(LocalModel):
         """The current plan. Its micro-batch shrinks if the device runs out of memory."""
         return self.step.model.plan
 
-    def run(self, hook: StepHook, save_position: Callable[[Position], None] | None = None) -> None:
+    @property
+    def bytes_per_token(self) -> float:
+        """The size of a token in the held-out text, or 1 if there is none."""
+        return 1.0 if self._held_out is None else self._held_out.bytes_per_token
+
+    def steer(self, train_config: TrainConfig) -> None:
+        """Use the learning rate and the length of rounds of `train_config` from the next step on."""
+        self.train_config = train_config
+        if self.train_config.inner_steps != self.learner.round_length.num_steps:
+            self.learner.round_length = RoundLength(self.train_config.inner_steps)
+
+    def replace_text(self, text: Pieces) -> None:
+        """Train on another dataset from the next step on."""
+        old = self.batches
+        self.batches = stream_batches(
+            text, old.spans.tokenizer, self.train_config, seed=self._seed, position=old.position
+        )
+
+    def run(
+        self,
+        hook: StepHook,
+        save_position: Callable[[Position], None] | None = None,
+        prepare_step: Callable[[float], bool] | None = None,
+    ) -> None:
         """Train as a worker of a run, until the run's budget is spent or the node stops.
 
         Args:
             save_position: Receives the position in the text at the end of each round, and when training ends.
+            prepare_step: Replaces `batches.wait_until_ready` before each step, and may call the two methods above.
         """
         save_position = save_position or (lambda _: None)
+        prepare_step = prepare_step or self.batches.wait_until_ready
         hook.start(on_round_end=lambda: save_position(self.batches.position))
         while hook.wait_for_next_step():
             # An outage may last for hours. Meanwhile, the loop must still answer the hook's job, and be able to stop.
-            if not self.batches.wait_until_ready(DATA_POLL_S):
+            if not prepare_step(DATA_POLL_S):
                 self.data_wait_s += DATA_POLL_S
                 hook.sync()
                 continue

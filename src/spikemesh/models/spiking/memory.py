@@ -18,7 +18,7 @@ from spikemesh.lm.family import LOSS_BYTES_PER_LOGIT
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS, COPY_WINDOW
 from spikemesh.models.spiking.model.config import ModelConfig
-from spikemesh.run.capacity import WEIGHT_BYTES
+from spikemesh.run.costs.capacity import WEIGHT_BYTES
 
 CALIBRATION_SEQUENCES = 16
 """The number of training sequences on which the initial weights are calibrated."""

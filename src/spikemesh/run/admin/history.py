@@ -38,18 +38,6 @@ MemberRole = Literal["sealer", "member", "guest", "banned", "revoked"]
 Standing = Literal["established", "new", "no longer established"]
 
 
-class BudgetStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How much of its budget a run has trained. `spikemesh admin budget --json` prints the same fields.
-
-    Attributes:
-        num_tokens: The number of tokens that count toward the budget, as far as this node knows.
-        budget_tokens: The number at which all workers stop. None for a run that is trained with `attach`.
-    """
-
-    num_tokens: int
-    budget_tokens: int | None
-
-
 class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     """One update of a run. `spikemesh admin log --json` prints the same fields.
 
@@ -125,11 +113,6 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
     sealers: tuple[str, ...]
     active_invites: tuple[str, ...]
     revoked_invites: tuple[str, ...]
-
-
-def read_budget(folder: RunFolder) -> BudgetStatus:
-    records = read_records(folder.path)
-    return BudgetStatus(num_tokens=records.num_tokens, budget_tokens=records.budget_tokens)
 
 
 def read_members(folder: RunFolder) -> Members:
@@ -227,7 +210,7 @@ def read_log(
     make_evaluator = model.for_run(merged.genesis).make_evaluator
     if make_evaluator is None:
         raise ModelMismatch("only your own code can measure the loss of this run's model.")
-    evaluate = make_evaluator(merged.genesis, folder.read_config())
+    evaluate = make_evaluator(merged.genesis, folder.read_config(), records.roster.settings)
     newest_first = [record for record, removal in reversed(listed) if removal is None]
     progress.begin("measuring the evaluation loss", len(newest_first), "updates")
     loss_with = to_finite(evaluate(merged.theta))

@@ -13,10 +13,12 @@ from typing import Literal
 
 import msgspec
 
+from spikemesh.notices import Notice
+from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
 
-Risk = Literal["outdated", "unseen members", "later training", "pooled work"]
+Risk = Literal["outdated", "unseen members", "later training", "pooled work", "higher costs", "dataset"]
 
 
 class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +78,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_tokens: The number of tokens that count toward the budget afterward.
         num_returned_tokens: The number of tokens that a ban returns to the budget, although their updates stay.
         budget_tokens: The run's budget afterward. None for a run that is trained with `attach`.
-        old_budget_tokens: The budget before the command, if the command changed it.
+        changes: The settings that the command changed, each as a phrase such as `learning rate 0.01`.
+        dataset_notices: What the check of a new dataset has found.
+        raised_costs: The costs of a typical worker that rise so far that it must agree first, or "".
         loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
         loss_after_nats: The evaluation loss without them.
         ticket: The ticket of a new invite. It is a secret.
@@ -118,7 +122,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_tokens: int = 0
     num_returned_tokens: int = 0
     budget_tokens: int | None = None
-    old_budget_tokens: int | None = None
+    changes: tuple[str, ...] = ()
+    dataset_notices: tuple[Notice, ...] = ()
+    raised_costs: str = ""
     loss_before_nats: float | None = None
     loss_after_nats: float | None = None
     ticket: str | None = None
@@ -154,6 +160,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             risks["pooled work"] = (
                 "a pool can only be removed as a whole, so every guest in it loses that work and its credit"
             )
+        if self.raised_costs:
+            risks["higher costs"] = (
+                f"for workers who have joined earlier, this raises {self.raised_costs}. Each of them pauses until its "
+                "user runs `spikemesh resume --accept-costs`"
+            )
+        if warnings := [str(notice) for notice in self.dataset_notices if notice.level == "warning"]:
+            risks["dataset"] = " ".join(warnings)
         return risks
 
     def _explain_outdated(self) -> str:
@@ -201,7 +214,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_tokens=after.num_tokens,
         num_returned_tokens=after.num_banned_tokens - without_decision.num_banned_tokens,
         budget_tokens=after.budget_tokens,
-        old_budget_tokens=None if before.budget_tokens == after.budget_tokens else before.budget_tokens,
+        changes=tuple(iter_changes(old.settings, new.settings)),
     )
 
 

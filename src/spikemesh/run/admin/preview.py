@@ -27,12 +27,13 @@ from spikemesh.run.admin.execution import Command, Reply
 from spikemesh.run.admin.history import add_update_, to_finite
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
+from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights, read_records
 from spikemesh.run.model_functions import Evaluator, ModelFunctions
 from spikemesh.run.restore.file import read_point_records, verify_point
 from spikemesh.run.restore.points import FOLDER_NAME, RestorePoint, list_points
 from spikemesh.run.restore.validation import validate_point
-from spikemesh.swarm.crdt import Genesis, Rank, RecordSet, iter_terms
+from spikemesh.swarm.codec import compute_run_id
+from spikemesh.swarm.crdt import Genesis, Rank, RecordSet, Roster, iter_terms
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
 from spikemesh.swarm.crdt.records import derive_pool_key
 from spikemesh.swarm.ledger.pins import WrongSum
@@ -101,10 +102,36 @@ def make_preview(
         preview = _add_restore_losses(preview, folder, model, point)
     elif command.action is not None and preview.removed_updates:
         preview = _preview_removal(folder, model, command.action)
+    if preview.changes or preview.added_sealers:
+        preview = replace(preview, raised_costs=_find_raised_costs(model, records.roster, draft.records.roster))
     unpublished_keys = _list_unpublished_keys(folder, records, draft.records, preview)
     unknown_sealers = _list_unknown_sealers(folder, records, preview)
     preview = replace(preview, unpublished_keys=unpublished_keys, unknown_sealers=unknown_sealers)
     return add_context(preview, command, synced)
+
+
+def _find_raised_costs(model: ModelFunctions, old: Roster, new: Roster) -> str:
+    """Say which costs a decision raises beyond the limit of a typical worker, whenever that worker has joined."""
+    estimate = model.for_run(old.genesis).estimate_typical_costs
+    if estimate is None:
+        return ""
+    roster = Roster.initial(old.genesis, compute_run_id(old.genesis))
+    try:
+        earlier = [estimate(roster)]
+        for decision in old.signed:
+            roster = roster.insert([decision])
+            if decision.body.steering is not None or decision.body.sealers:
+                earlier.append(estimate(roster))
+        new_costs = estimate(new)
+    except SpikemeshError as error:  # The admin must be able to act on a machine that cannot build the model.
+        logging.getLogger(__name__).warning("cannot estimate the workers' costs: %s", error)
+        return ""
+    old_costs = earlier[-1]
+    for accepted in reversed(earlier):
+        excess = new_costs.describe_excess(accepted)
+        if excess and not old_costs.describe_excess(accepted):  # Otherwise those workers have been asked already.
+            return excess
+    return ""
 
 
 def _list_unknown_sealers(folder: RunFolder, records: RecordSet, preview: Outcome) -> tuple[str, ...]:
@@ -190,7 +217,7 @@ def _find_evaluator(folder: RunFolder, model: ModelFunctions, genesis: Genesis) 
     if make_evaluator is None:
         return None
     try:
-        return make_evaluator(genesis, folder.read_config())
+        return make_evaluator(genesis, folder.read_config(), read_records(folder.path).roster.settings)
     except SpikemeshError as error:  # The admin must be able to act on a machine that cannot run the model.
         logging.getLogger(__name__).warning("cannot measure the evaluation loss: %s", error)
         return None

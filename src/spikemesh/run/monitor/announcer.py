@@ -58,6 +58,7 @@ class Announcer:
         self._num_averaged = 0 if last is None else last.num_averaged
         self._num_discarded = 0 if last is None else last.num_discarded
         self._latest_points = () if last is None else last.validation_curve[-1:]
+        self._last_change = None if last is None else _get_last_change(last)
         self._next_branch_poll = 0
         self._num_polls = 0
 
@@ -66,6 +67,7 @@ class Announcer:
         yield from self._poll_removals(stats)
         yield from self._poll_branches(stats)
         yield from self._poll_curve(stats)
+        yield from self._poll_settings(stats)
         yield from self._poll_role(stats)
         yield from self._poll_conditions(stats)
         self._num_polls += 1
@@ -136,6 +138,13 @@ class Announcer:
             )
         self._latest_points = latest_points
 
+    def _poll_settings(self, stats: NodeStatistics) -> Iterator[Notice]:
+        """Report the changes since this node has joined."""
+        for change in stats.changes:
+            if self._last_change is not None and change.number > self._last_change:
+                yield Notice.info(Code.SETTINGS_CHANGED, f"the admin has changed the run: {change.text}")
+        self._last_change = _get_last_change(stats)
+
     def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
         if self._role == "sealer" and stats.role != "sealer":
             yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
@@ -153,7 +162,7 @@ class Announcer:
     def _poll_conditions(self, stats: NodeStatistics) -> Iterator[Notice]:
         notices = find_notices(stats)
         pause = None if stats.worker is None else stats.worker.pause_reason
-        if pause is not None:
+        if pause is not None and pause not in notices:
             notices.append(pause)
         for notice in notices:
             if notice.topic not in self._topics and notice.code not in SUMMARIES:
@@ -163,6 +172,10 @@ class Announcer:
         if self._was_paused and pause is None and stats.progress < 1:  # The end of the run also ends a pause.
             yield Notice.info(Code.TRAINING_RESUMED, "training resumed")
         self._was_paused = pause is not None
+
+
+def _get_last_change(stats: NodeStatistics) -> int:
+    return stats.changes[-1].number if stats.changes else 0
 
 
 def describe_progress(stats: NodeStatistics) -> Notice:

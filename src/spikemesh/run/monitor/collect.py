@@ -22,6 +22,7 @@ from spikemesh.run.monitor.statistics import (
     WorkerShare,
     describe_curve,
 )
+from spikemesh.run.monitor.steering import list_changes
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import derive_pool_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
@@ -91,6 +92,9 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,
         num_banned_tokens=records.num_banned_tokens,
+        learning_rate=roster.settings.learning_rate,
+        changes=list_changes(roster),
+        hold=node.ledger.hold,
         budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
         validation_curve=describe_curve(records.curve),

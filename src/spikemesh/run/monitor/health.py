@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
+from spikemesh.run.monitor.steering import find_spike
 from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
@@ -136,7 +137,7 @@ def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
     elif not stats.num_own_updates:
         text += " by other nodes, so none is left for you"
     if stats.sealing.is_admin:
-        hint += f" To train further, use `spikemesh admin budget {quote_path(folder)} TOKENS`."
+        hint += f" To train further, use `spikemesh admin steer {quote_path(folder)} --tokens N`."
     else:
         hint += " Training resumes if the admin raises the budget."
     return Notice.info(
@@ -163,7 +164,9 @@ def _iter_own_problems(stats: NodeStatistics, *, is_running: bool) -> Iterator[N
             + ", ".join(stats.lost_files),
             paths=stats.lost_files,
         )
-    if is_running:  # What a stopped node has last seen of its disk and its peers is out of date.
+    if stats.hold is not None:  # The node falls behind on purpose, which would look like several other problems.
+        yield stats.hold
+    elif is_running:  # What a stopped node has last seen of its disk and its peers is out of date.
         yield from _iter_live_problems(stats)
     if stats.worker is not None:
         yield from stats.worker.notices
@@ -273,6 +276,8 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
 
 def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
     sealing = stats.sealing
+    if spike := find_spike(stats):
+        yield spike
     if sealing.wrong_sum_signer:
         yield Notice.error(
             Code.WRONG_SUM,

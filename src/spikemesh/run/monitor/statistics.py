@@ -92,6 +92,23 @@ class ValidationPoint(msgspec.Struct, frozen=True, kw_only=True):
     signer: str
 
 
+class SettingsChange(msgspec.Struct, frozen=True, kw_only=True):
+    """A decision that has changed the run's settings.
+
+    Attributes:
+        number: Counts such decisions from 1.
+        num_tokens: The place on the validation curve from which the change applies.
+        text: What has changed, such as `learning rate 0.01, new dataset`.
+        old_learning_rate: The rate before, if the decision has changed it.
+    """
+
+    number: int
+    num_tokens: int
+    text: str
+    old_learning_rate: float | None = None
+    has_new_dataset: bool = False
+
+
 def describe_curve(curve: Curve) -> tuple[ValidationPoint, ...]:
     """Convert the points of a manifest to the form that users see."""
     return tuple(
@@ -270,6 +287,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The run's progress: the merged tokens as their workers report them, without those of banned keys."""
     num_banned_tokens: int = 0
     """The tokens of banned keys, which are in the model but do not count toward the budget."""
+    learning_rate: float | None = None
+    """The current peak of the schedule."""
+    changes: tuple[SettingsChange, ...] = ()
+    hold: Notice | None = None
+    """Why the node neither trains nor downloads updates, if it does not."""
     budget_tokens: int | None = None
     """The number of tokens at which training ends. None if the workers' own loops decide when to stop."""
     validation_curve: tuple[ValidationPoint, ...] = ()

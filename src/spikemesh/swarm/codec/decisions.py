@@ -18,10 +18,11 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData, ModerationError
 from spikemesh.swarm.codec.canonical import HASH_BYTES, encode, is_strictly_ascending, parse, parse_canonical
-from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, check_range
+from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, MAX_TOKENS, ROUND_S_RANGE, check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster
+from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Roster, Settings
 from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS, MAX_COUNTER
+from spikemesh.swarm.crdt.settings import MAX_LEARNING_RATE
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -118,9 +119,11 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     for revocation in body.revocations:
         keys += [revocation.invite, *revocation.kept]
     yield from _check_sizes(keys)
-    if body.budget is not None:
-        yield from check_range("number of a budget", body.budget.number, 1, MAX_COUNTER)
-        yield from check_range("tokens of a budget", body.budget.num_tokens, 1, MAX_BUDGET_TOKENS)
+    if body.num_tokens < 0:
+        yield f"num_tokens must not be negative, got {body.num_tokens}"
+    if body.steering is not None:
+        yield from check_range("number of a change of settings", body.steering.number, 1, MAX_COUNTER)
+        yield from find_settings_problems(body.steering.changes)
 
     reset = body.reset
     if reset is None:
@@ -136,6 +139,18 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     yield from _check_sizes([*hashes, *reset.removed_sealers, *reset.removed_sample])
     if not is_strictly_ascending(reset.removed_sealers):
         yield "the removed sealers must be strictly ascending"
+
+
+def find_settings_problems(settings: Settings) -> Iterator[str]:
+    """Yield a message for each value that is out of range."""
+    if settings.budget_tokens is not None:
+        yield from check_range("the budget", settings.budget_tokens, 1, MAX_BUDGET_TOKENS)
+    if settings.learning_rate is not None and not 0 < settings.learning_rate <= MAX_LEARNING_RATE:
+        yield f"the learning rate must be above 0 and at most {MAX_LEARNING_RATE:g}, got {settings.learning_rate}"
+    if settings.round_s is not None:
+        yield from check_range("the seconds of a round", settings.round_s, *ROUND_S_RANGE)
+    if settings.round_tokens is not None:
+        yield from check_range("the tokens of a round", settings.round_tokens, 1, MAX_TOKENS)
 
 
 def _check_sizes(keys: Iterable[bytes]) -> Iterator[str]:

@@ -3,6 +3,7 @@
     Request          Reply           Purpose
     Hello            Welcome         introduce a node and discover peers
     GetGenesis       GenesisReply    fetch the run's genesis
+    GetDecisions     DecisionsReply  fetch the admin's decisions
     SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
     GetBlob          BlobPart        fetch a byte range of a blob
     GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
@@ -117,6 +118,16 @@ class GenesisReply(msgspec.Struct, frozen=True, kw_only=True, tag="genesis"):
     """An encoded genesis. The receiver must check that its BLAKE3 hash is the run id."""
 
     data: Annotated[bytes, Meta(max_length=MAX_GENESIS_BYTES)]
+
+
+class GetDecisions(msgspec.Struct, frozen=True, kw_only=True, tag="get_decisions"):
+    """Requests the admin's decisions, so that a new node can judge the run as it is now, before it joins."""
+
+
+class DecisionsReply(msgspec.Struct, frozen=True, kw_only=True, tag="decisions"):
+    """All encoded decisions that the sender has. The receiver must verify their signatures."""
+
+    decisions: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DECISIONS)]
 
 
 class GetBlob(msgspec.Struct, frozen=True, kw_only=True, tag="get_blob"):
@@ -238,6 +249,7 @@ class _BoundedSyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="sync")
     set_digest: Hash
     accumulator_digest: Hash
     is_full: bool = False
+    is_on_hold: bool = False
     decisions: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DECISIONS)] = ()
     manifest: Annotated[bytes, Meta(max_length=MAX_MANIFEST_BYTES)] = b""
     fingerprints: Annotated[dict[Prefix, Fingerprint], Meta(max_length=MAX_RANGES)] = {}
@@ -251,6 +263,8 @@ _NonSyncMessage = (
     | Welcome
     | GetGenesis
     | GenesisReply
+    | GetDecisions
+    | DecisionsReply
     | GetBlob
     | BlobPart
     | GetPartHashes

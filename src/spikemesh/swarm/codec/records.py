@@ -364,7 +364,7 @@ def check_proof(proof: Proof | None) -> Iterator[str]:
         yield from _check_length("invite's signature", proof.signature, SIGNATURE_BYTES)
 
 
-def check_range(name: str, value: int, lowest: int, highest: int) -> Iterator[str]:
+def check_range(name: str, value: float, lowest: float, highest: float) -> Iterator[str]:
     """Yield a message if `value` is not in `lowest..highest`."""
     if not lowest <= value <= highest:
         yield f"{name} must lie in {lowest}..{highest}, got {value}"

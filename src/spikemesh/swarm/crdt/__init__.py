@@ -32,4 +32,5 @@ from spikemesh.swarm.crdt.records import (
 )
 from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
 from spikemesh.swarm.crdt.roster import DEFAULT_INVITE, Decision, DecisionBody, Invite, Roster
+from spikemesh.swarm.crdt.settings import UNCHANGED, Settings, Steering
 from spikemesh.swarm.crdt.sync import SyncMessage, drop_unasked, make_push, respond, start_comparison

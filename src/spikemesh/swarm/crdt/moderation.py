@@ -3,7 +3,7 @@
 `decide` is the entry point. Its input is a `RecordSet`: a node's decisions (the *roster*), manifest and tail. Nodes are
 named by their public *keys*, and an update is *visible* if it counts toward the model.
 
-A command that only affects keys or the budget, such as an invite, results in one decision. If a command removes
+A command that only affects keys or settings, such as an invite, results in one decision. If a command removes
 updates or a sealer, its decision also holds a *history reset*, which prescribes how the history of all later manifests
 must start, and it comes with the first such manifest. Removed updates normally stay in the history, marked as
 *retracted* (singly) or *rolled back* (with all later ones). See docs/design/membership.md.
@@ -28,8 +28,9 @@ from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.swarm.crdt.roster import Budget, Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
+from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
 from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, copy_shares, make_manifest, restore_rivals, seal
+from spikemesh.swarm.crdt.settings import MAX_ROUND_GROWTH, Settings, Steering
 from spikemesh.swarm.crdt.tallies import RemovalReason
 
 MAX_EXEMPT = 256
@@ -86,13 +87,13 @@ class Rollback(msgspec.Struct, frozen=True, tag=True):
     id: bytes
 
 
-class SetBudget(msgspec.Struct, frozen=True, tag=True):
-    """Let the run train on this many tokens in all, including those that it has trained on already."""
+class Steer(msgspec.Struct, frozen=True, tag=True):
+    """Change some of the run's settings."""
 
-    num_tokens: int
+    changes: Settings
 
 
-Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | Rollback | SetBudget
+Action = AddInvite | AddSealer | RemoveSealer | BanKey | BanInvite | Retract | Rollback | Steer
 
 
 class Draft(NamedTuple):
@@ -162,7 +163,7 @@ def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None
     return _draft_reset(records, effects, restored, "restore")
 
 
-# --- Effects on keys and on the budget
+# --- Effects on keys and on settings
 
 
 def _find_effects(records: RecordSet, action: Action) -> _Effects:
@@ -178,8 +179,8 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
             effects = _ban_key(records, body, action)
         case BanInvite():
             effects = _ban_invite(records, body, action)
-        case SetBudget():
-            effects = _Effects(_set_budget(records, body, action.num_tokens))
+        case Steer():
+            effects = _Effects(_steer(records, body, action.changes))
         case Retract() | Rollback():
             effects = _Effects(body)
     sealers = records.roster.sealers
@@ -196,13 +197,19 @@ def _start_decision(records: RecordSet) -> DecisionBody:
     return DecisionBody(run_id=manifest.run_id, seq=len(records.roster.decisions), num_updates=manifest.num_updates)
 
 
-def _set_budget(records: RecordSet, body: DecisionBody, num_tokens: int) -> DecisionBody:
-    budget = records.roster.budget
-    if budget is None:
-        raise ModerationError("this run has no budget, because each worker's own script decides when to stop.")
-    if num_tokens == budget.num_tokens:
-        raise ModerationError(f"the budget is already {num_tokens:,} tokens.")
-    return replace(body, budget=Budget(budget.number + 1, num_tokens))
+def _steer(records: RecordSet, body: DecisionBody, changes: Settings) -> DecisionBody:
+    roster = records.roster
+    genesis = roster.genesis
+    if genesis.round_tokens is None:
+        raise ModerationError("this run has no budget or other settings, because each worker's own script has them.")
+    if changes.round_s is not None and not genesis.is_public:
+        raise ModerationError("a private run counts its rounds in steps.", hint="Pass their number (--round-steps).")
+    if changes.round_tokens is not None and changes.round_tokens > MAX_ROUND_GROWTH * genesis.round_tokens:
+        raise ModerationError(f"a member's round can be at most {MAX_ROUND_GROWTH} times as long as at the start.")
+    if roster.settings.apply(changes) == roster.settings:
+        raise ModerationError("the run already has these settings.")
+    number = 1 + max((steering.number for _, steering in roster.steerings), default=0)
+    return replace(body, num_tokens=records.num_merged_tokens, steering=Steering(number, changes))
 
 
 def _add_invite(records: RecordSet, body: DecisionBody, action: AddInvite) -> DecisionBody:
@@ -291,7 +298,8 @@ def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -
 def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind: ResetKind) -> Draft:
     """Return the decision that prescribes the history and the removals of `manifest`, with its first manifest."""
     roster = records.roster
-    removed = records.iter_gained(RecordSet(roster, manifest))
+    remaining = RecordSet(roster, manifest)
+    removed = records.iter_gained(remaining)
     reset = HistoryReset(
         number=1 + max(ref.number for ref in roster.resets),
         parent=records.manifest.body.reset,
@@ -309,7 +317,7 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
         reset = replace(reset, rollback_id=int.from_bytes(digest, "big"))
 
     # The manifest names the decision by its id, so the decision must be complete first.
-    body = replace(effects.body, num_updates=len(manifest.history), reset=reset)
+    body = replace(effects.body, num_updates=len(manifest.history), num_tokens=remaining.num_merged_tokens, reset=reset)
     decision = Decision.draft(_add_exemptions(records, body, effects))
     first = replace(manifest.body, reset=decision.reset_ref, rollback_id=reset.rollback_id)
     return Draft(decision, RecordSet(roster.insert([decision]), make_manifest(first, manifest.history)))

@@ -279,8 +279,7 @@ class RecordSet:
     @property
     def budget_tokens(self) -> int | None:
         """The run's current budget, or None if it has none."""
-        budget = self.roster.budget
-        return None if budget is None else budget.num_tokens
+        return self.roster.settings.budget_tokens
 
     @property
     def is_budget_spent(self) -> bool:

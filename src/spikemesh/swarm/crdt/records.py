@@ -121,14 +121,6 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
 
-    def find_excess_claim(self, update: Update) -> str | None:
-        """Return why an update claims more than the run allows, or None. Otherwise one could spend the budget."""
-        if update.pool is not None:  # Its sealer limits what each guest claims.
-            return None if self.is_public else "the update is a pool, but a private run has no guests"
-        if self.round_tokens is not None and update.num_tokens > self.round_tokens:
-            return f"the update claims {update.num_tokens} tokens, but a round of this run has {self.round_tokens}"
-        return None
-
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Shows that a node holds an invite: the invite's public key, and its signature of the run id and node key."""

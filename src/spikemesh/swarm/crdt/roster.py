@@ -1,4 +1,4 @@
-"""The roster: all of the admin's decisions, and as a result who may publish and seal, and how long the run trains.
+"""The roster: all of the admin's decisions, and as a result who may publish and seal, and how the run trains.
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
 named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
@@ -7,7 +7,7 @@ holds one. A *guest* has no invite, so a sealer adds its update to a *pool*, and
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
 *rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/rival-resets.md.
-Only a `Budget` replaces an earlier one, and of rival budgets the higher number wins in the same way.
+Only a `Steering` replaces earlier values, and of rival ones the higher number wins in the same way.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from blake3 import blake3
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, ResetRef, hash_removals
 from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
+from spikemesh.swarm.crdt.settings import Settings, Steering
 
 DEFAULT_INVITE = "default"
 """The name of the invite that every run starts with."""
@@ -47,17 +48,6 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     invite: bytes
     kept: tuple[bytes, ...] = ()
-
-
-class Budget(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Sets the number of tokens that the run trains on, counted from its start.
-
-    Attributes:
-        number: One more than that of any budget that the admin's node knew. The genesis's budget has the number 0.
-    """
-
-    number: int
-    num_tokens: int
 
 
 class HistoryReset(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -96,6 +86,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         run_id: Hash of the run's genesis.
         seq: The number of decisions that the signer knew. It only orders lists for display.
         num_updates: The length of the admin's history or, with a `reset`, of the history that the reset prescribes.
+        num_tokens: The tokens in the model after a `reset` or at a `steering`. They only place marks on the curve.
         invites: The invites that it creates.
         revocations: The invites that it revokes.
         banned: The keys that it bans.
@@ -103,19 +94,20 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         exempt: The ids of unsealed updates that go on counting, although this decision excludes their signers. The
             admin has seen them, and may need one of them as the target of a rollback.
         reset: The new history reset, if the decision removes updates or a sealer.
-        budget: The run's new budget, if the decision changes it.
+        steering: The run's new settings, if the decision changes any.
     """
 
     run_id: bytes
     seq: int
     num_updates: int
+    num_tokens: int = 0
     invites: tuple[Invite, ...] = ()
     revocations: tuple[Revocation, ...] = ()
     banned: tuple[bytes, ...] = ()
     sealers: tuple[bytes, ...] = ()
     exempt: tuple[bytes, ...] = ()
     reset: HistoryReset | None = None
-    budget: Budget | None = None
+    steering: Steering | None = None
 
     def excludes(self, update: Update) -> bool:
         """Return whether this decision bans an update's signer, revokes its invite, or removes the sealer of a pool."""
@@ -169,7 +161,6 @@ class Roster:
             invites=(Invite(DEFAULT_INVITE, genesis.default_invite),),
             sealers=(genesis.founder,),
             reset=reset,
-            budget=None if genesis.budget_tokens is None else Budget(0, genesis.budget_tokens),
         )
         return cls(genesis, {run_id: Decision(run_id, body, b"")})
 
@@ -200,16 +191,32 @@ class Roster:
         """Yield the content of each decision, oldest first."""
         return (decision.body for decision in self._ordered)
 
+    # --- Settings
+
     @cached_property
-    def budget(self) -> Budget | None:
-        """The budget with the highest number, and then the highest decision id. None if the genesis has no budget."""
-        budgets = {
-            (decision.body.budget.number, decision.id): decision.body.budget
-            for decision in self.decisions.values()
-            if decision.body.budget is not None
-        }
-        has_initial_budget = any(number == 0 for number, _ in budgets)
-        return budgets[max(budgets)] if has_initial_budget else None
+    def steerings(self) -> list[tuple[DecisionBody, Steering]]:
+        """The decisions that change settings, ordered by their numbers and then by their ids. The last one wins."""
+        if self.genesis.budget_tokens is None:  # The workers' own scripts control such a run.
+            return []
+        by_order = {}
+        for decision_id, body, _ in self.decisions.values():
+            if body.steering is not None:
+                by_order[body.steering.number, decision_id] = (body, body.steering)
+        return [by_order[order] for order in sorted(by_order)]
+
+    @cached_property
+    def settings(self) -> Settings:
+        """The run's current settings."""
+        settings = Settings.initial(self.genesis)
+        for _, steering in self.steerings:
+            settings = settings.apply(steering.changes)
+        return settings
+
+    @cached_property
+    def max_round_tokens(self) -> int | None:
+        """The most tokens that a member's update may claim. It never falls, so no decision disowns earlier work."""
+        lengths = [self.genesis.round_tokens, *(steering.changes.round_tokens for _, steering in self.steerings)]
+        return max((length for length in lengths if length is not None), default=None)
 
     # --- Members
 
@@ -228,10 +235,16 @@ class Roster:
         A pool needs only a signer who is a sealer, so that the ban of one guest does not remove the others' work.
         """
         body = record.body
-        if self.genesis.find_excess_claim(body):
+        if self._claims_too_much(body):
             return False
         is_admitted = self.is_member(body.signer, body.proof) if body.pool is None else body.signer in self.sealers
         return is_admitted or self.exempts(record.id, body)
+
+    def _claims_too_much(self, update: Update) -> bool:
+        """Return whether an update claims more than the run allows. Otherwise a single one could spend the budget."""
+        if update.pool is not None:  # Its sealer limits what each guest claims.
+            return not self.genesis.is_public
+        return self.max_round_tokens is not None and update.num_tokens > self.max_round_tokens
 
     def exempts(self, record_id: bytes, update: Update) -> bool:
         """Return whether every decision that excludes an update also exempts it.

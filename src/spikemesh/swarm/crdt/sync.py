@@ -65,6 +65,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         set_digest: Digest of the sender's roster, manifest and tail.
         accumulator_digest: Digest of the sender's model. With equal `set_digest`s, it must be equal too.
         is_full: Whether the sender's disk budget is used up, so that it cannot accept records.
+        is_on_hold: Whether the sender takes only decisions, so that sending it a manifest would waste traffic.
         decisions: Encoded decisions that the receiver may lack.
         manifest: The sender's encoded manifest, if the receiver's manifest has a lower rank.
         fingerprints: The fingerprints of some ranges, by prefix.
@@ -78,6 +79,7 @@ class SyncMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     set_digest: bytes
     accumulator_digest: bytes
     is_full: bool = False
+    is_on_hold: bool = False
     decisions: tuple[bytes, ...] = ()
     manifest: bytes = b""
     fingerprints: dict[str, bytes] = {}
@@ -129,7 +131,7 @@ def respond(replica: Replica, message: SyncMessage, *, is_full: bool = False) ->
         if message.roster_digest != records.roster.digest:
             theirs = set(message.decisions)
             decisions = tuple(decision.wire for decision in records.roster.signed if decision.wire not in theirs)
-        manifest = records.manifest.signed.wire if message.rank < records.rank else b""
+        manifest = records.manifest.signed.wire if message.rank < records.rank and not message.is_on_hold else b""
         if len(manifest) + sum(map(len, decisions)) > MAX_SIGNED_BYTES:
             manifest = b""  # It waits for a later message, as the peer needs the decisions to verify it.
         return msgspec.structs.replace(make_push(replica, is_full=is_full), decisions=decisions, manifest=manifest)

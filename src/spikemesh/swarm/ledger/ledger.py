@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
+from spikemesh.notices import Notice
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
@@ -126,6 +127,8 @@ class Ledger:
         self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
         self.index = PageIndex(run_id, lambda digest: store.blobs.get(digest), store.history_keys)
         self.before_change: Callable[[Replica, Review], None] = lambda old, review: None
+        self.hold: Notice | None = None
+        """Why the node takes only decisions for now, and neither records nor manifests. Normally it is None."""
         self.recent_replicas = RecentReplicas()
         self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
 
@@ -179,8 +182,9 @@ class Ledger:
 
     @property
     def is_full(self) -> bool:
-        """Whether the ledger takes no records, because it is damaged or another delta could exceed the disk budget."""
-        return self.is_damaged or self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
+        """Whether the ledger takes no records: it is on hold or damaged, or a delta could exceed the disk budget."""
+        lacks_space = self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
+        return self.hold is not None or self.is_damaged or lacks_space
 
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
@@ -290,7 +294,7 @@ class Ledger:
         """
         if self.is_damaged and signed.id == self.stored_records.manifest.signed.id:
             return True
-        return signed.rank > self.stored_records.rank and not self.roster.is_void(signed.body)
+        return self.hold is None and signed.rank > self.stored_records.rank and not self.roster.is_void(signed.body)
 
     def seal(self, manifest: Manifest) -> tuple[BlobRef, ...]:
         """Store and return the chunks of the sum that `manifest` seals. Raise `BlobMissing` if a delta is missing."""

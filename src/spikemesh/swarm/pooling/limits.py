@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from spikemesh.swarm.crdt import Roster
 from spikemesh.utils.coordinates import count_chunks
 
 FRACTION_PER_ROUND = 0.45
@@ -56,6 +57,12 @@ def compute_default_round_s(num_coordinates: int, num_sealers: int) -> float:
     """
     round_bytes = num_sealers * estimate_delta_bytes(num_coordinates, compute_pool_fraction(num_sealers))
     return max(MIN_ROUND_S, 86_400 * round_bytes / DOWNLOAD_BYTES_PER_DAY)
+
+
+def compute_round_s(roster: Roster) -> float:
+    """Return the length of the guests' rounds under these decisions."""
+    num_sealers = max(1, len(roster.sealers))
+    return roster.settings.round_s or compute_default_round_s(roster.genesis.num_coordinates, num_sealers)
 
 
 def compute_max_update_tokens(num_coordinates: int, *, round_s: float, budget_tokens: int, round_tokens: int) -> int:

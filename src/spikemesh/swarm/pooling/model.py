@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.coordinates import LrMultiplier, Vector
 
 Losses = npt.NDArray[np.float64]
@@ -30,6 +31,7 @@ class PoolingModel:
             a member's round makes at that point of the schedule, divided by the `lr_multipliers`.
         round_tokens: The number of tokens in such a round.
         lr_multipliers: The relative learning rates. A guest's update holds its changes divided by them.
+        steer: Has the other functions follow the run's current learning rate and dataset. It never fails.
     """
 
     compute_gradient: Callable[[Vector], Vector]
@@ -37,3 +39,4 @@ class PoolingModel:
     estimate_change: Callable[[float], float]
     round_tokens: int
     lr_multipliers: Sequence[LrMultiplier] = ()
+    steer: Callable[[Settings], None] = lambda _: None

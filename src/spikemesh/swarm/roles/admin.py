@@ -16,7 +16,7 @@ from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCor
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
 from spikemesh.swarm.crdt import RecordSet, Replica
-from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, decide, decide_restore
+from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, Steer, decide, decide_restore
 from spikemesh.swarm.crdt.sealing import HasDelta
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import SumCheck
@@ -57,8 +57,6 @@ class Admin:
         ledger = self._ledger
         refuse_if_damaged(ledger)
         before = ledger.records
-        if isinstance(action, AddInvite) and count_roster_bytes(before.roster) > MAX_ROSTER_BYTES // 2:
-            raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
         try:
             draft = make_draft(before, action, None if earlier is None else earlier.records, ledger.store.blobs.has)
             decision = sign_decision(draft.decision.body, ledger.genesis, self._key.private_key)
@@ -87,7 +85,21 @@ def make_draft(
         return decide_restore(records, earlier, action)
     if action is None:
         raise ValueError("expected an action or a restore point")
+    _keep_space_for_bans(records, action)
     return decide(records, action, has_delta)
+
+
+def _keep_space_for_bans(records: RecordSet, action: Action) -> None:
+    """Refuse an invite or a dataset if the decisions would then take more than half of their space."""
+    free_bytes = MAX_ROSTER_BYTES // 2 - count_roster_bytes(records.roster)
+    if isinstance(action, AddInvite) and free_bytes < 0:
+        raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
+    if isinstance(action, Steer) and action.changes.dataset and len(action.changes.dataset) > free_bytes:
+        raise ModerationError(
+            f"the list of this dataset's files takes {len(action.changes.dataset):,} bytes, but the run's decisions "
+            f"have only {max(0, free_bytes):,} left for it.",
+            hint="Choose a subset with fewer files.",
+        )
 
 
 def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | None, *, force: bool) -> None:

@@ -36,6 +36,9 @@ MAX_OBSERVED = 1024
 
 OUTAGE_RETRY_S = 60.0
 
+MAX_SLEEP_S = 5.0
+"""The end of a round moves if the admin changes its length, or if the machine is suspended."""
+
 MAX_BAN_COMMANDS = 3
 
 MIN_QUIET_STEP_LENGTH = 1 / 4
@@ -144,7 +147,10 @@ class Pooler:
         """Bring the aggregator and the queue up to date with the run. The caller must hold the lock."""
         context = self._context
         screening = self._screening
-        if screening is None:
+        self._model.steer(context.ledger.roster.settings)
+        # The average gradient describes the old text or model, and a guest must not answer for a rate that was too
+        # high. A new aggregator takes the reputations from the pools that count.
+        if screening is None or screening.conditions != _read_conditions(context.ledger.records):
             screening = await context.offload(_Screening, context, self._model)
         assert screening is not None
         await context.offload(screening.observe, context.ledger.records)
@@ -170,7 +176,9 @@ class Pooler:
         clock = context.clock
         while True:
             await context.admission.wait_for(lambda: context.is_sealer)
-            await clock.sleep(self._schedule.remaining_s)
+            while (remaining_s := self._schedule.remaining_s) > MAX_SLEEP_S:
+                await clock.sleep(MAX_SLEEP_S)
+            await clock.sleep(remaining_s)
 
             # A node that is stopped in the meantime still publishes the pool that it has computed.
             closing = asyncio.ensure_future(self.close_batch())
@@ -317,6 +325,7 @@ class _Screening:
     def __init__(self, context: NodeContext, model: PoolingModel) -> None:
         ledger = context.ledger
         self._ledger = ledger
+        self.conditions = _read_conditions(ledger.records)
         self._own_id = context.identity.id
         self._observed_ids: dict[bytes, None] = {}
         self._num_sealed = 0  # The length of the history at the last call of `observe`.
@@ -356,6 +365,12 @@ class _Screening:
         )
 
 
+def _read_conditions(records: RecordSet) -> tuple[object, ...]:
+    """Return what must stay the same for the scores of two batches to be comparable."""
+    settings = records.roster.settings
+    return records.manifest.body.rollback_id, settings.learning_rate, settings.dataset
+
+
 def _describe_harm(keys: Sequence[str]) -> Notice:
     # Only a whole key can be banned if no pool has listed it.
     commands = ", ".join(f"`spikemesh admin ban FOLDER {key}`" for key in keys[:MAX_BAN_COMMANDS])
@@ -368,8 +383,9 @@ def _describe_harm(keys: Sequence[str]) -> Notice:
 def _describe_short_step(length: float) -> Notice:
     text = f"took only {length:.0%} of the guests' step, because a longer one raised the loss sharply"
     hint = (
-        "No update stood out from the others. If this repeats, the learning rate may be too high, this sealer's text "
-        "(--eval-data) may not resemble the dataset, or all of its guests are hostile (`spikemesh admin members`)."
+        "No update stood out from the others. If this repeats, the admin should lower the learning rate "
+        "(`spikemesh admin steer FOLDER --lr RATE`). This sealer's text (--eval-data) may also not resemble the "
+        "dataset, or all of its guests may be hostile (`spikemesh admin members`)."
     )
     return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)
 

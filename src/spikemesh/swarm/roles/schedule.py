@@ -15,7 +15,7 @@ from spikemesh.swarm.codec import PART_BYTES, select_groups
 from spikemesh.swarm.codec.records import MAX_BLOB_BYTES, MAX_TOKENS
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s, compute_max_update_tokens
+from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_max_update_tokens, compute_round_s
 
 MIN_LEAD_SHARE = 1 / 8
 MAX_LEAD_SHARE = 3 / 4
@@ -34,10 +34,7 @@ MAX_TIMED_KEYS = 4096
 
 def get_round_s(records: RecordSet) -> float:
     """Return the current length of the guests' rounds."""
-    genesis = records.roster.genesis
-    if genesis.round_s is not None:
-        return genesis.round_s
-    return compute_default_round_s(genesis.num_coordinates, max(1, len(records.roster.sealers)))
+    return compute_round_s(records.roster)
 
 
 def get_max_update_tokens(records: RecordSet) -> int:

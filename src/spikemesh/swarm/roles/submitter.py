@@ -18,7 +18,7 @@ from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, Receipt, Rejection, Submission
-from spikemesh.swarm.crdt import Record
+from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.roles.guest_queue import find_rejection
 from spikemesh.swarm.roles.schedule import get_round_s
@@ -78,6 +78,15 @@ class Submitter:
         self._answered = set[bytes]()  # The sealers that have answered this process.
         self.max_bytes = PART_BYTES
         self.sent = SentUpdates(self._handle_outcome)
+        context.admission.switch_listeners.append(self._follow_admin)
+
+    def _follow_admin(self, old: RecordSet, new: RecordSet) -> None:
+        """End a pause for unused updates after new settings or a rollback, which may have removed its cause."""
+        is_rolled_back = new.manifest.body.rollback_id != old.manifest.body.rollback_id
+        if is_rolled_back or new.roster.settings != old.roster.settings:
+            self._choice = SealerChoice(self._context.identity.id)
+            self._resume_s = -math.inf
+            self._has_news.set()
 
     @property
     def obstacle(self) -> Obstacle | None:

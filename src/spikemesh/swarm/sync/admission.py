@@ -240,8 +240,6 @@ class Admission:
             size = record.body.delta_bytes
             if size > ledger.max_delta_bytes:
                 raise InvalidData(f"the delta has {size} bytes, but this run allows {ledger.max_delta_bytes}")
-            if excess := ledger.genesis.find_excess_claim(record.body):
-                raise InvalidData(excess)
             # Signatures are checked last, so that an outsider's records cost little.
             return decode_record(wire, run_id=ledger.run_id) if ledger.records.accepts(record) else None
         except InvalidData as error:

@@ -331,7 +331,7 @@ class GossipBackend:
         try:
             if not peer.is_reachable and not await self.greet(peer.address):
                 return
-            await self._take_turns(peer, make_first_message())
+            await self._take_turns(peer, self._mark_hold(make_first_message()))
         except (PeerUnreachable, InvalidData) as error:
             self._events.emit(
                 Notice.failure(Code.SYNC_FAILED, "sync with a peer", error, level="debug", peer=peer.address.id.hex())
@@ -377,7 +377,10 @@ class GossipBackend:
         return self._respond(message)
 
     def _respond(self, message: SyncMessage) -> SyncMessage:
-        return respond(self._ledger.replica, message, is_full=self._ledger.is_full)
+        return self._mark_hold(respond(self._ledger.replica, message, is_full=self._ledger.is_full))
+
+    def _mark_hold(self, message: SyncMessage) -> SyncMessage:
+        return msgspec.structs.replace(message, is_on_hold=self._ledger.hold is not None)
 
     async def _read_state(self, peer: Peer, message: SyncMessage) -> None:
         """Note the state that a peer reports. Add its decisions, and schedule the adoption of a higher manifest."""

@@ -19,8 +19,10 @@ from spikemesh.swarm.codec import (
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
+    DecisionsReply,
     GenesisReply,
     GetBlob,
+    GetDecisions,
     GetGenesis,
     GetPartHashes,
     Hello,
@@ -126,6 +128,8 @@ class Service:
                 return self._refuse_other_run()
             case GetGenesis():
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
+            case GetDecisions():
+                return DecisionsReply(decisions=tuple(decision.wire for decision in self._ledger.roster.signed))
             case Submission():
                 pooler = self._context.pooler
                 if pooler is None or not pooler.is_active:

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.dataset import list_guest_options, read_run_dataset
-from spikemesh.lm.plan.usage import estimate_guest_usage
+from spikemesh.lm.plan.usage import estimate_typical_costs
 from spikemesh.lm.registry import has_family, read_family
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.credits import list_credited
@@ -67,7 +67,6 @@ class PublicPage:
             "num_parameters": genesis.num_coordinates,
             "dataset": sanitize_line(dataset.name, 200),
             "hub_repo": dataset.hub_repo,
-            "usage": estimate_guest_usage(genesis),
             "install_commands": format_install_commands(config.installer, extras),
         }
 
@@ -153,6 +152,7 @@ class PublicPage:
             "public": {
                 **self._description,
                 "join_command": " ".join(["spikemesh", "join", self._ticket, *self._join_options]),
+                "usage": estimate_typical_costs(records.roster)._asdict(),
                 "is_running": is_running,
                 "num_tokens": records.num_tokens,
                 "num_banned_tokens": records.num_banned_tokens,

@@ -162,6 +162,8 @@ class BucketBackend:
 
     async def _poll(self, upload_all: bool) -> None:
         await self._download()
+        if self._context.ledger.hold is not None:  # The node does not know what the bucket has.
+            return
         if self._context.is_member or upload_all:
             await self._upload(upload_all)
         if self._context.is_sealer:
@@ -174,6 +176,8 @@ class BucketBackend:
     async def _download(self) -> None:
         self._blobs.start_poll()
         await self._decisions.download()
+        if self._context.ledger.hold is not None:
+            return
         await self._manifests.download(self)
         # A sealer deletes the records that it has sealed, but their deltas stay in the bucket. Note them before the
         # next listing forgets these records, so that this node does not upload the deltas again.

@@ -1,6 +1,6 @@
 """`spikemesh admin` and its subcommands, which invite members and moderate a run.
 
-This module only parses and prints, and `run.admin` does the work. `budget`, `sealer`, `ban`, `retract` and `rollback`
+This module only parses and prints, and `run.admin` does the work. `steer`, `sealer`, `ban`, `retract` and `rollback`
 go through `Run`, which shows a preview before it signs the decision. `LANGUAGE_MODEL` supplies the functions that need
 the model, such as measuring the held-out loss.
 
@@ -21,13 +21,14 @@ import typer
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.models.model_functions import LANGUAGE_MODEL
-from spikemesh.run.admin.history import LogEntry, Member, read_budget, read_log, read_members
-from spikemesh.run.config.parsing import check_invite_name, parse_tokens
+from spikemesh.run.admin.history import LogEntry, Member, read_log, read_members
+from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.arguments import Subcommand, usage_errors
+from spikemesh.ui.cli.commands.steer import steer
 from spikemesh.ui.cli.options import (
     FOLDER_ARGUMENT,
     JSON_OPTION,
@@ -44,11 +45,11 @@ from spikemesh.ui.cli.render.moderation import (
 )
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json, print_table
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_token_progress, quote_path
+from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, quote_path
 
 admin = typer.Typer(
-    help="Invite members, change the budget and moderate a run.\n\n"
-    "Any member can run `members`, `log` and `sync`, and see the budget. Everything else needs the run's admin key.",
+    help="Invite members, and steer and moderate a run.\n\n"
+    "Any member can run `members`, `log` and `sync`, and see the settings. Everything else needs the run's admin key.",
     no_args_is_help=True,
 )
 
@@ -87,42 +88,7 @@ def invite(
     typer.echo(describe_delivery(outcome, folder), err=True)
 
 
-@admin.command(cls=Subcommand)
-def budget(
-    folder: Annotated[Path, FOLDER_ARGUMENT],
-    tokens: Annotated[
-        str | None,
-        typer.Argument(metavar="TOKENS", help="The new budget, such as 10M or 25B, counted from the start of the run."),
-    ] = None,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
-    yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
-) -> None:
-    """Show or change how many tokens the run trains on.
-
-    All workers train until their updates together have this many tokens. The learning rate decays over the last part
-    of the budget, so to end a run early, leave it some tokens for that. A budget that is already spent needs your
-    confirmation. If you raise the budget of a finished run, the workers that are still running resume on their own.
-    Only the run's admin can change the budget.
-
-    \b
-    Examples:
-      spikemesh admin budget my-run
-      spikemesh admin budget my-run 50B
-    """
-    if tokens is None:
-        status = read_budget(RunFolder.open_existing(folder))
-        if as_json:
-            print_json(status)
-            return
-        print(format_token_progress(status.num_tokens, status.budget_tokens))
-        if status.budget_tokens is None:
-            print("this run has no budget, because each worker's own script decides when to stop")
-        return
-    with usage_errors("TOKENS"):
-        num_tokens = parse_tokens(tokens)
-    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
-    print_outcome(run.set_budget(num_tokens), folder, as_json=as_json)
+admin.command(cls=Subcommand)(steer)
 
 
 @admin.command(cls=Subcommand)
@@ -395,13 +361,16 @@ def retract(
 def rollback(
     folder: Annotated[Path, FOLDER_ARGUMENT],
     update: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="UPDATE",
             help="The first update to remove, as an ID from `spikemesh admin log`. Or a restore point: a path from "
             "`spikemesh status`, or a file that a member has sent you.",
         ),
-    ],
+    ] = None,
+    to_tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="Instead of UPDATE, return to this point of the validation curve.")
+    ] = None,
     force: Annotated[bool, OUTDATED_OPTION] = False,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
@@ -421,7 +390,8 @@ def rollback(
       spikemesh admin rollback my-run from-alice.zip --dry-run
     """
     run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
-    outcome = run.rollback(update, force=force)
+    with usage_errors():
+        outcome = run.rollback(update, to_tokens=to_tokens, force=force)
     print_outcome(outcome, folder, as_json=as_json)
 
 

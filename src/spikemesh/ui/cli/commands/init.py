@@ -95,7 +95,7 @@ def init(
         typer.Option(
             metavar="N",
             help="The run's budget: the number of tokens that all workers together train on, such as 500k, 10M or 25B. "
-            "You can change it later with `spikemesh admin budget`. Default: the preset's.",
+            "You can change it later with `spikemesh admin steer`. Default: the preset's.",
         ),
     ] = None,
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
@@ -115,8 +115,9 @@ def init(
     In a run, several volunteers train one model together. Each volunteer starts a training process,
     called a node.
 
-    This command sets the model's architecture, tokenizer, training hyperparameters and initial weights, none of which
-    can be changed later. It does not start training. To start the first node, use `spikemesh join FOLDER` afterward.
+    This command sets the model's architecture, tokenizer, training hyperparameters and initial weights. Later,
+    `spikemesh admin steer` can change only the budget, the learning rate, the rounds and the dataset. This command does
+    not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
     You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
     path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
@@ -217,7 +218,7 @@ def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) 
         if family.name not in BUILT_IN:
             print("a ticket carries no code, so put the model in your installer, or send its file for `join --model`")
     if genesis.budget_tokens is not None:
-        command = f"spikemesh admin budget {quote_path(run.path)} TOKENS"
+        command = f"spikemesh admin steer {quote_path(run.path)} --tokens N"
         budget = format_tokens(genesis.budget_tokens)
         print(f"the workers will together train on {budget} tokens. To change that: {command}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")

@@ -9,6 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+import typer
+
+from spikemesh.notices import Code, Notice
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.pause import PausePolicy, find_role_pause
@@ -17,18 +20,36 @@ from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.units import quote_path
 
 
-def resume(folder: Annotated[Path | None, NODE_ARGUMENT] = None) -> None:
+def resume(
+    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
+    accept_costs: Annotated[
+        bool, typer.Option("--accept-costs", help="Agree to the higher traffic or disk space that `status` shows.")
+    ] = False,
+) -> None:
     """Resume training after a pause."""
     folder = folder or find_default_folder()
     run = RunFolder.open_existing(folder)
     was_paused = run.read_pause() is not None
     run.write_pause(None)
-    if not was_paused:
+    stats = run.read_statistics()
+    hold = None if stats is None else stats.hold
+    if hold is not None and hold.code is Code.PAUSED_FOR_CONSENT:
+        print(_accept_costs(run, hold) if accept_costs else hold)
+    elif not was_paused:
         print(f"the node was not paused. See `spikemesh status {quote_path(escape_name(folder))}` for its state")
     elif run.is_running:
         print(_describe_training(run))
     else:
         print(f"no longer paused. Start the node with `spikemesh join {quote_path(escape_name(folder))}`")
+
+
+def _accept_costs(run: RunFolder, hold: Notice) -> str:
+    # These modules are slow to import.
+    from spikemesh.run.costs.consent import accept_costs
+    from spikemesh.run.merged_weights import read_records
+
+    accept_costs(run, read_records(run.path).roster)
+    return f"you have accepted that the admin has {hold.fields['change']}"
 
 
 def _describe_training(run: RunFolder) -> str:

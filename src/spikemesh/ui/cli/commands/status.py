@@ -119,13 +119,15 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
         if stats.num_banned_tokens:
             banned = format_tokens(stats.num_banned_tokens)
             yield "", f"the model also has {banned} tokens from banned keys, which do not count toward the budget"
+    for change in stats.changes[-1:]:
+        yield "last change", f"{change.text}, after {format_tokens(change.num_tokens)} tokens"
     yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
     if stats.guest is not None:
         yield from _build_guest_rows(stats.guest)
     if stats.pooling is not None:
         yield from _build_pooling_rows(stats.pooling)
     for notice in find_notices(stats, is_running=is_running):
-        yield notice.level, str(notice)
+        yield notice.level, str(notice).replace(" FOLDER ", f" {quote_path(folder)} ")
     yield from _build_resource_rows(stats)
     yield from _build_validation_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
@@ -274,7 +276,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
         export = f"spikemesh export {path} -o model.safetensors"
         if stats.sealing.is_admin:
-            yield "next steps", f"{generate}{export}\nspikemesh admin budget {path} TOKENS"
+            yield "next steps", f"{generate}{export}\nspikemesh admin steer {path} --tokens N"
         else:
             yield "next steps", f"{generate}{export}\nspikemesh init NEW --from {path}"
 

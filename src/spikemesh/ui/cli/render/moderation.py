@@ -41,7 +41,7 @@ def format_time_since(time_s: float) -> str:
 
 
 def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
-    """Show a preview and return whether to sign. A new sealer or a budget that is not spent is signed at once."""
+    """Show a preview and return whether to sign. A new sealer or setting without a risk is signed at once."""
     if _is_harmless(preview) and not dry_run:
         return True
     will_ask = not dry_run and not yes
@@ -80,22 +80,26 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
             "Until then they train on the old model, and that work may be lost. If this folder is lost first, the "
             "change never takes effect"
         )
-    return f"signed; no other member has it yet. It spreads while {command} is running"
+    return f"signed; the other nodes receive it while {command} is running"
 
 
 def _is_harmless(outcome: Outcome) -> bool:
     has_tokens_left = outcome.budget_tokens is not None and outcome.num_tokens < outcome.budget_tokens
-    return bool(outcome.added_sealers or (outcome.old_budget_tokens and has_tokens_left))
+    return bool(outcome.added_sealers or (outcome.changes and has_tokens_left)) and not outcome.risks
 
 
 def _describe_preview(preview: Outcome) -> Iterator[str]:
     if preview.added_sealers:
         yield f"this names the sealer {', '.join(preview.added_sealers)}"
-        return
-    if preview.old_budget_tokens:
-        yield f"this changes {_describe_budget_change(preview)}"
-        yield from _describe_remaining(preview)
-        return
+    elif preview.changes:
+        yield from _describe_changes(preview, "this changes")
+    else:
+        yield from _describe_removal(preview)
+    for risk in preview.risks.values():
+        yield f"warning: {risk}"
+
+
+def _describe_removal(preview: Outcome) -> Iterator[str]:
     yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
@@ -126,8 +130,6 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
         before = nats_to_bits(preview.loss_before_nats)
         after = nats_to_bits(preview.loss_after_nats)
         yield f"evaluation loss: {before:.4g} bpb now, {after:.4g} bpb afterward"
-    for risk in preview.risks.values():
-        yield f"warning: {risk}"
 
 
 def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
@@ -141,8 +143,12 @@ def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
         yield f"  and {len(others)} more with {num_tokens:,} tokens, whom --dry-run --json lists"
 
 
-def _describe_budget_change(outcome: Outcome) -> str:
-    return f"the budget from {outcome.old_budget_tokens:,} to {outcome.budget_tokens:,} tokens"
+def _describe_changes(outcome: Outcome, verb: str) -> Iterator[str]:
+    for notice in outcome.dataset_notices:
+        if notice.level == "info":
+            yield from str(notice).splitlines()
+    yield f"{verb} the run: {', '.join(outcome.changes)}"
+    yield from _describe_remaining(outcome)
 
 
 def _describe_remaining(outcome: Outcome) -> Iterator[str]:
@@ -196,10 +202,8 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"if those keys belong to the same person, also run: {command}"
     if outcome.num_returned_tokens:
         yield f"returned {outcome.num_returned_tokens:,} tokens to the budget"
-    if outcome.old_budget_tokens:
-        yield f"changed {_describe_budget_change(outcome)}"
-        if _is_harmless(outcome):  # Otherwise the preview has said this.
-            yield from _describe_remaining(outcome)
+    if outcome.changes and _is_harmless(outcome):  # Otherwise the preview has said this.
+        yield from _describe_changes(outcome, "changed")
     if outcome.added_sealers:
         yield f"named the sealer {', '.join(outcome.added_sealers)}"
     if outcome.removed_sealers:

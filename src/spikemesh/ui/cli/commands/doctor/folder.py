@@ -153,7 +153,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that this machine has the code of the run's model, and that it fits in its memory and on its disk."""
     from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker import TrainingSetup, plan_device
-    from spikemesh.run.capacity import check_join
+    from spikemesh.run.costs.capacity import check_join
 
     if run.is_running:  # Its own memory would count as unavailable.
         return

@@ -207,7 +207,6 @@ class UpdateSettings(msgspec.Struct, frozen=True):
     """The settings of `OuterConfig` that a node needs even if it does not train. They decide its traffic."""
 
     topk_fraction: Annotated[float, Meta(ge=1e-5, le=1)] = 0.25
-    round_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
 def read_update_settings(genesis: Genesis) -> UpdateSettings:

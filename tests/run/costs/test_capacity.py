@@ -14,8 +14,8 @@ from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
-from spikemesh.run.capacity import Footprint, check_join, check_pooling
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.costs.capacity import Footprint, check_join, check_pooling
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.units import format_bytes
 from tests.support.logs import find_logged, list_logged_field
@@ -61,7 +61,7 @@ def test_init_refuses_only_if_the_initial_weights_do_not_fit(
     assert code == 5 and f"need about {format_bytes(TINY.initial_bytes)}" in err and not (tmp_path / "runs").exists()
 
     set_free_bytes(monkeypatch, TINY.initial_bytes)
-    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 100_000)
+    monkeypatch.setattr("spikemesh.run.costs.capacity.available_memory_bytes", lambda: 100_000)
     assert run(*command)[0] == 0
     assert list_logged_field(caplog, Code.DISK_TOO_SMALL, "needed_bytes") == [WORKER_BYTES]
     assert list_logged_field(caplog, Code.MEMORY_TOO_SMALL, "available_bytes") == [100_000]
@@ -89,7 +89,7 @@ def test_join_refuses_before_downloading(
     ticket = run("ticket", founder.path)[1].strip()
     folder = founder.path.with_name("joiner")
     set_free_bytes(monkeypatch, free_bytes)
-    monkeypatch.setattr("spikemesh.run.capacity.available_memory_bytes", lambda: 1000)
+    monkeypatch.setattr("spikemesh.run.costs.capacity.available_memory_bytes", lambda: 1000)
     monkeypatch.setattr("spikemesh.run.startup.load_or_fetch_initial_weights", pytest.fail)
     places = "--bucket", folder.with_name("bucket"), "--folder", folder, "--bind", "127.0.0.1:0"
     code, _, err = run("join", ticket, *places, *(options or ("--data", text)))

@@ -14,9 +14,10 @@ from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
-from spikemesh.run.capacity import TYPICAL_SEALERS
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.usage import GOSSIP_BYTES_PER_DAY, describe_usage
+from spikemesh.run.costs.capacity import TYPICAL_SEALERS
+from spikemesh.run.costs.usage import GOSSIP_BYTES_PER_DAY, describe_usage
+from spikemesh.swarm.crdt import Settings
 
 LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
 
@@ -26,7 +27,8 @@ LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parque
     [("10b", 200, True, 0), ("10b", 200, True, 3000), ("1b", 2, False, 0)],
 )
 def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_public: bool, round_s: float) -> None:
-    preset = load_preset(name, {"outer.round_s": round_s})
+    # The statement holds for any budget, because the admin can raise that.
+    preset = load_preset(name, {"train.budget_tokens": 10**12, "outer.round_s": round_s})
     num_parameters = preset.model.layout.num_parameters
     genesis = SimpleNamespace(
         num_coordinates=num_parameters,
@@ -36,10 +38,12 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         round_tokens=preset.train.round_tokens,
         is_public=is_public,
     )
+    settings = Settings(round_s=round_s or None, round_tokens=preset.train.round_tokens)
+    roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_SEALERS))
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
     usage = estimate_usage(preset.family, preset.train, device, LISTING, num_threads=0)
-    notice = describe_usage(Path("node"), genesis, config, usage)
+    notice = describe_usage(Path("node"), roster, config, usage)
     scenario = Scenario(
         num_workers=num_workers,
         mbit=100,
@@ -54,9 +58,10 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     assert notice.fields["disk_bytes"] == pytest.approx(plan.disk_bytes, rel=0.05)
     assert notice.fields["memory_bytes"] == plan.size.gpu_host_bytes
 
+    unplanned_bytes = GOSSIP_BYTES_PER_DAY + (notice.fields["member_bytes"] if is_public else 0)
     units = {"MB": 1e6, "GB": 1e9}
     planned = {"down": plan.timing.download_bytes_per_day, "up": plan.timing.upload_bytes_per_day}
     for direction, planned_bytes in planned.items():
         number, unit = re.search(rf"([\d.]+) (\w+) {direction} ", notice.text).groups()
-        assert float(number) * units[unit] - GOSSIP_BYTES_PER_DAY == pytest.approx(planned_bytes, rel=0.1)
-    assert "dataset" not in describe_usage(Path("node"), genesis, config, None).text
+        assert float(number) * units[unit] - unplanned_bytes == pytest.approx(planned_bytes, rel=0.1)
+    assert "dataset" not in describe_usage(Path("node"), roster, config, None).text

@@ -1,0 +1,172 @@
+"""Tell its user how much disk, memory and traffic a new node will use, before it downloads the weights.
+
+The sizes come from `capacity`. The traffic also depends on how fast the workers train and on how many there are, which
+a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
+worker. In a public run, each sealer publishes one pool per round, however many guests there are.
+
+No figure depends on the budget, so the admin can extend a run without asking anybody (see `consent`).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from spikemesh.notices import Code, Notice
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.costs.capacity import (
+    FOLLOWER_PROCESS_BYTES,
+    PROTOCOL_OVERHEAD,
+    Footprint,
+    estimate_host_bytes,
+    read_footprint,
+    read_update_settings,
+)
+from spikemesh.swarm.crdt import Roster
+from spikemesh.swarm.pooling.limits import compute_round_s
+from spikemesh.utils.units import format_bytes, format_count, format_duration
+
+DAY_S = 86_400
+
+GOSSIP_BYTES_PER_DAY = 150_000_000
+"""What a node sends, and also receives, to compare its records with those of its peers. Measured among six nodes."""
+
+CONSENT_RATIO = 1.5
+"""Decisions may raise a cost to this many times its estimate. With less, almost any change would pause all nodes."""
+
+LOG_BYTES = 20_000_000
+"""The event log and the other files whose size does not depend on the model."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingUsage:
+    """What a worker with the built-in trainer is expected to use.
+
+    Attributes:
+        memory_bytes: All of its main memory, without the GPU's libraries.
+        gpu_bytes: Its memory on an NVIDIA GPU, or 0 if it uses none.
+        state_bytes: The size of one saved training state.
+        cache_bytes: The disk space for the text of its dataset.
+        tokens_per_s: Its assumed speed.
+        data_bytes_per_day: What it downloads of its dataset at that speed.
+    """
+
+    memory_bytes: int
+    gpu_bytes: int
+    state_bytes: int
+    cache_bytes: int
+    tokens_per_s: float
+    data_bytes_per_day: float
+
+
+class Costs(NamedTuple):
+    """What a node is expected to use.
+
+    Attributes:
+        gpu_bytes: Its memory on an NVIDIA GPU, or 0 if it uses none.
+        first_bytes: The download with which it joins.
+        download_bytes: Its download per day after that.
+        upload_bytes: Its upload per day.
+        member_bytes: The part of each of those two that is for the updates of one member.
+        data_bytes: The part of the daily download that is for the dataset.
+    """
+
+    disk_bytes: int
+    memory_bytes: int
+    gpu_bytes: int
+    first_bytes: int
+    download_bytes: int
+    upload_bytes: int
+    member_bytes: int
+    data_bytes: int
+
+    def describe_excess(self, accepted: Costs) -> str:
+        """Say which costs need the consent of a user who has accepted those others. Return "" if none does."""
+        pairs = {
+            "daily download": (accepted.download_bytes, self.download_bytes),
+            "daily upload": (accepted.upload_bytes, self.upload_bytes),
+            "disk space": (accepted.disk_bytes, self.disk_bytes),
+        }
+        parts = []
+        for name, (old_bytes, new_bytes) in pairs.items():
+            if new_bytes > CONSENT_RATIO * old_bytes:
+                parts.append(f"the {name} from {format_bytes(old_bytes)} to {format_bytes(new_bytes)}")
+        return " and ".join(parts)
+
+
+def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage | None) -> Costs:
+    """Estimate the costs of a node with these options, beside one member who trains as fast as it does.
+
+    A node sends as much as it receives, its own updates included. `training` is None if the node does not train.
+    """
+    genesis = roster.genesis
+    footprint = read_footprint(genesis, None if training is None else training.state_bytes)
+    disk_bytes = LOG_BYTES + footprint.estimate_folder_bytes(keep_gb=config.keep_gb)
+    disk_bytes += footprint.estimate_restore_bytes(math.inf, config.restore_gb)
+    memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_host_bytes(genesis.num_coordinates)
+
+    member_bytes = 0
+    data_bytes = 0
+    round_tokens = roster.settings.round_tokens
+    if training is not None and round_tokens is not None:
+        disk_bytes += training.cache_bytes
+        memory_bytes = training.memory_bytes
+        member_bytes = round(DAY_S * training.tokens_per_s / round_tokens * _estimate_update_bytes(roster))
+        data_bytes = round((1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day)
+
+    upload_bytes = GOSSIP_BYTES_PER_DAY + member_bytes
+    if genesis.is_public:
+        num_sealers = max(1, len(roster.sealers))
+        num_pools = num_sealers * DAY_S / compute_round_s(roster)
+        upload_bytes += round((1 + PROTOCOL_OVERHEAD) * num_pools * footprint.as_pool(num_sealers).update_bytes)
+    return Costs(
+        disk_bytes=disk_bytes,
+        memory_bytes=memory_bytes,
+        gpu_bytes=0 if training is None else training.gpu_bytes,
+        first_bytes=genesis.init_bytes + footprint.estimate_snapshot_bytes(),
+        download_bytes=upload_bytes + data_bytes,
+        upload_bytes=upload_bytes,
+        member_bytes=member_bytes,
+        data_bytes=data_bytes,
+    )
+
+
+def _estimate_update_bytes(roster: Roster) -> float:
+    """Estimate the traffic for one update of a member."""
+    footprint = Footprint(roster.genesis.num_coordinates, read_update_settings(roster.genesis).topk_fraction)
+    return (1 + PROTOCOL_OVERHEAD) * footprint.update_bytes
+
+
+def describe_usage(folder: Path, roster: Roster, config: NodeConfig, training: TrainingUsage | None) -> Notice:
+    """Return the statement of `estimate_costs` for the node in `folder`."""
+    costs = estimate_costs(roster, config, training)
+    memory = f"about {format_bytes(costs.memory_bytes)}"
+    if costs.gpu_bytes:
+        memory += f" besides the GPU's libraries, and {format_bytes(costs.gpu_bytes)} on the GPU"
+
+    download = format_bytes(costs.download_bytes)
+    dataset = f" ({format_bytes(costs.data_bytes)} of it for the dataset)" if costs.data_bytes else ""
+    traffic = [f"then about {download} down{dataset} and {format_bytes(costs.upload_bytes)} up per day,"]
+    if roster.genesis.is_public:
+        sealers = format_count(len(roster.sealers), "sealer")
+        traffic.append(
+            f"with {sealers}, rounds of {format_duration(compute_round_s(roster))} and any number of guests,"
+        )
+    if training is None:
+        traffic.append(f"and {format_bytes(_estimate_update_bytes(roster))} each way for each update of a member")
+    else:
+        traffic.append(f"if one other member trains. Each adds {format_bytes(costs.member_bytes)} each way")
+        traffic.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
+
+    lines = [
+        "this node will use:",
+        f"  disk     up to {format_bytes(costs.disk_bytes)} in {folder}",
+        f"  memory   {memory}",
+        f"  traffic  about {format_bytes(costs.first_bytes)} for the model,",
+        *(f"           {line}" for line in traffic),
+        f"the admin's changes can raise disk and traffic to {CONSENT_RATIO:g} times that. Beyond it, the node asks you",
+        "to use less, see --keep-gb and --restore-gb (disk), --micro-batch (memory) and --max-mbit (upload)",
+    ]
+    return Notice.info(Code.USAGE_ESTIMATED, lines, **costs._asdict())

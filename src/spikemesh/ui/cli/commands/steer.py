@@ -1,0 +1,82 @@
+"""`spikemesh admin steer`: show or change the settings of a run that has started."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.models.model_functions import LANGUAGE_MODEL
+from spikemesh.run.admin.steering import RunSettings
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.handle import Run
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import COLUMN_HELP, FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
+from spikemesh.ui.cli.render.text import print_json
+from spikemesh.utils.files.hub import join_locations
+from spikemesh.utils.units import format_duration, format_token_progress, format_tokens
+
+
+def steer(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="The budget, such as 10M or 25B, counted from the start of the run.")
+    ] = None,
+    lr: Annotated[float | None, typer.Option(metavar="RATE", help="The peak learning rate.")] = None,
+    round_s: Annotated[float | None, typer.Option(metavar="SECONDS", help="The length of a guest's round.")] = None,
+    round_steps: Annotated[int | None, typer.Option(metavar="N", min=1, help="The steps in a member's round.")] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(metavar="DATASET", help="A dataset on the Hub, or a URL. Repeat the option for several URLs."),
+    ] = None,
+    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+    as_json: Annotated[bool, JSON_OPTION] = False,
+) -> None:
+    """Show or change the budget, learning rate, rounds or dataset.
+
+    Running workers follow without a restart, even if they have finished. The learning rate decays over the last part of
+    the budget, so to end a run early, leave it some tokens for that. A new dataset keeps the run's tokenizer and
+    validation set.
+
+    A worker whose traffic or disk space would rise by more than half pauses until its user agrees. Such a change needs
+    your confirmation. Only the run's admin can change settings.
+
+    \b
+    Examples:
+      spikemesh admin steer my-run
+      spikemesh admin steer my-run --tokens 50B --lr 0.01
+    """
+    if column is not None and not data:
+        raise typer.BadParameter("a column applies only to a new dataset (--data)", param_hint="--column")
+    confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
+    run = Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
+    location = join_locations(data) if data else None
+    if all(value is None for value in (tokens, lr, round_s, round_steps, location)):
+        _print_settings(run.settings(), as_json=as_json)
+        return
+    with usage_errors():
+        outcome = run.steer(
+            tokens=tokens, lr=lr, round_s=round_s, round_steps=round_steps, data=location, column=column or "text"
+        )
+    print_outcome(outcome, folder, as_json=as_json)
+
+
+def _print_settings(settings: RunSettings, *, as_json: bool) -> None:
+    if as_json:
+        print_json(settings)
+        return
+    print(f"progress         {format_token_progress(settings.num_tokens, settings.budget_tokens)}")
+    if settings.budget_tokens is None:
+        print("this run has no budget or other settings, because each worker's own script has them")
+        return
+    print(f"learning rate    {settings.learning_rate}")
+    if settings.round_s is not None:
+        print(f"guests' rounds   {format_duration(settings.round_s)}")
+    print(f"members' rounds  {settings.round_steps} steps")
+    for change in settings.changes:
+        print(f"changed after {format_tokens(change.num_tokens)} tokens: {change.text}")
