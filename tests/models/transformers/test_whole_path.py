@@ -80,12 +80,12 @@ def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.Mon
 
         def has_learned() -> bool:
             """Rounds are timed, so the loss after a budget depends on the machine. Double it until it suffices."""
-            budget = founder.budget()
+            budget = founder.settings()
             if budget.num_tokens < budget.budget_tokens:
                 return False
             if spikemesh.evaluate(founder, test).bits_per_byte < 0.95 * initial_loss:
                 return True
-            founder.set_budget(2 * budget.num_tokens)
+            founder.steer(tokens=2 * budget.num_tokens)
             return False
 
         wait_until(has_learned, guest.statistics)
