@@ -25,6 +25,8 @@ TORCH_INDEX = "https://download.pytorch.org/whl"
 GPU_EXTRAS = ("triton",)
 RECORD = "spikemesh-install.json"
 """A file in the environment, from which `spikemesh.errors` learns the commands that change this installation."""
+URL_PATTERN = r"(https://[\w.-]+|http://127\.0\.0\.1)(:\d+)?(/[\w.~/-]*)?"
+"""The URLs that are safe to install from, and to put into a shell's command. This is also valid in JavaScript."""
 VISUAL_CPP_RUNTIME = "https://aka.ms/vc14/vc_redist.x64.exe"
 
 
@@ -99,7 +101,7 @@ def format_install_commands(url: str, extras: str = "") -> dict[str, str]:
     Raises:
         ValueError: The URL is not encrypted, or has characters that mean something to a shell.
     """
-    if not re.fullmatch(r"(https://[\w.-]+|http://127\.0\.0\.1)(:\d+)?(/[\w.~/-]*)?", url, re.ASCII):
+    if not re.fullmatch(URL_PATTERN, url, re.ASCII):
         raise ValueError(f"expected https:// and then only letters, digits and . _ ~ / -, got {url!r}")
     url = url.rstrip("/")
     # The two shells treat inner quotes differently. `cd` needs none, even for a path with spaces.

@@ -28,7 +28,7 @@ from spikemesh.run.handle import Run
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.arguments import Subcommand, usage_errors
-from spikemesh.ui.cli.commands.steer import steer
+from spikemesh.ui.cli.commands.admin.steer import steer
 from spikemesh.ui.cli.options import (
     FOLDER_ARGUMENT,
     JSON_OPTION,
