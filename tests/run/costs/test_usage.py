@@ -58,10 +58,9 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     assert notice.fields["disk_bytes"] == pytest.approx(plan.disk_bytes, rel=0.05)
     assert notice.fields["memory_bytes"] == plan.size.gpu_host_bytes
 
-    unplanned_bytes = GOSSIP_BYTES_PER_DAY + (notice.fields["member_bytes"] if is_public else 0)
     units = {"MB": 1e6, "GB": 1e9}
     planned = {"down": plan.timing.download_bytes_per_day, "up": plan.timing.upload_bytes_per_day}
     for direction, planned_bytes in planned.items():
         number, unit = re.search(rf"([\d.]+) (\w+) {direction} ", notice.text).groups()
-        assert float(number) * units[unit] - unplanned_bytes == pytest.approx(planned_bytes, rel=0.1)
+        assert float(number) * units[unit] - GOSSIP_BYTES_PER_DAY == pytest.approx(planned_bytes, rel=0.1)
     assert "dataset" not in describe_usage(Path("node"), roster, config, None).text

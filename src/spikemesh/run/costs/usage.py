@@ -69,7 +69,7 @@ class Costs(NamedTuple):
         first_bytes: The download with which it joins.
         download_bytes: Its download per day after that.
         upload_bytes: Its upload per day.
-        member_bytes: The part of each of those two that is for the updates of one member.
+        member_bytes: What each member who trains adds to both. Those of a private run include one.
         data_bytes: The part of the daily download that is for the dataset.
     """
 
@@ -87,6 +87,7 @@ class Costs(NamedTuple):
         pairs = {
             "daily download": (accepted.download_bytes, self.download_bytes),
             "daily upload": (accepted.upload_bytes, self.upload_bytes),
+            "daily traffic for each member": (accepted.member_bytes, self.member_bytes),
             "disk space": (accepted.disk_bytes, self.disk_bytes),
         }
         parts = []
@@ -97,7 +98,7 @@ class Costs(NamedTuple):
 
 
 def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage | None) -> Costs:
-    """Estimate the costs of a node with these options, beside one member who trains as fast as it does.
+    """Estimate the costs of a node with these options. Members are assumed to train as fast as it does.
 
     A node sends as much as it receives, its own updates included. `training` is None if the node does not train.
     """
@@ -116,11 +117,13 @@ def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage |
         member_bytes = round(DAY_S * training.tokens_per_s / round_tokens * _estimate_update_bytes(roster))
         data_bytes = round((1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day)
 
-    upload_bytes = GOSSIP_BYTES_PER_DAY + member_bytes
+    upload_bytes = GOSSIP_BYTES_PER_DAY
     if genesis.is_public:
         num_sealers = max(1, len(roster.sealers))
         num_pools = num_sealers * DAY_S / compute_round_s(roster)
         upload_bytes += round((1 + PROTOCOL_OVERHEAD) * num_pools * footprint.as_pool(num_sealers).update_bytes)
+    else:
+        upload_bytes += member_bytes
     return Costs(
         disk_bytes=disk_bytes,
         memory_bytes=memory_bytes,
@@ -157,7 +160,8 @@ def describe_usage(folder: Path, roster: Roster, config: NodeConfig, training: T
     if training is None:
         traffic.append(f"and {format_bytes(_estimate_update_bytes(roster))} each way for each update of a member")
     else:
-        traffic.append(f"if one other member trains. Each adds {format_bytes(costs.member_bytes)} each way")
+        members = "no invited member" if roster.genesis.is_public else "one other member"
+        traffic.append(f"if {members} trains. Each adds {format_bytes(costs.member_bytes)} each way")
         traffic.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
 
     lines = [

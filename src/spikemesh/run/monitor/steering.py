@@ -8,7 +8,7 @@ from functools import lru_cache
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.statistics import NodeStatistics, SettingsChange
 from spikemesh.swarm.crdt import Roster, Settings
-from spikemesh.utils.units import format_duration, format_tokens
+from spikemesh.utils.units import format_tokens
 
 MAX_LISTED_CHANGES = 100
 
@@ -26,7 +26,7 @@ def iter_changes(old: Settings, new: Settings) -> Iterator[str]:
     if new.learning_rate is not None and new.learning_rate != old.learning_rate:
         yield f"learning rate {new.learning_rate:g}"
     if new.round_s is not None and new.round_s != old.round_s:
-        yield f"rounds of {format_duration(new.round_s)}"
+        yield f"rounds of {new.round_s:g} s"
     if new.round_tokens is not None and new.round_tokens != old.round_tokens:
         yield f"members' rounds of {format_tokens(new.round_tokens)} tokens"
     if new.dataset != old.dataset:

@@ -179,6 +179,11 @@ def init(
             on_notice=print,
             on_tokenizer=_print_tokenizer,
         )
+    genesis = run.read_genesis()
+    if genesis.is_public and genesis.budget_tokens is not None:
+        # Every guest downloads a member's updates, whose rounds count steps. With a fast card, they would need several
+        # times the traffic of all pools. The organizer therefore trains in a second node, as a guest.
+        run.write_config(run.read_config().with_options({"train": False}))
     if inherited is not None:
         _print_inheritance(run, request, inherited)
     _print_summary(run, request, assignments or [])

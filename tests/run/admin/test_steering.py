@@ -1,0 +1,98 @@
+"""Changes of settings combine, keep their places on the curve, and lead to the right advice after a spike."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.errors import ModerationError
+from spikemesh.run.admin.steering import find_rollback_target
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint
+from spikemesh.run.monitor.steering import find_spike
+from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt.moderation import Steer, decide
+from spikemesh.swarm.roles.admin import make_draft
+from spikemesh.swarm.store import get_blob_path
+from tests.run.moderated import add_update, create_tiny_run, make_noise
+from tests.swarm.crdt.test_budget import INITIAL
+
+VALUES = {"budget_tokens": 5, "learning_rate": 0.5, "round_s": 7.0, "round_tokens": 3, "dataset": b"files"}
+
+
+@given(st.permutations(list(VALUES)))
+def test_rival_decisions_about_different_settings_all_apply(names: list[str]) -> None:
+    records = INITIAL
+    for name in names:
+        rival = decide(INITIAL, Steer(Settings(**{name: VALUES[name]}))).decision
+        records = records.with_decisions([rival])
+    assert records.roster.settings == Settings(**VALUES)
+    assert records.roster.max_round_tokens == INITIAL.roster.max_round_tokens
+
+
+@pytest.mark.parametrize(
+    "changes", [Settings(), Settings(budget_tokens=1000), Settings(round_tokens=161), Settings(dataset=bytes(2 << 20))]
+)
+def test_useless_or_harmful_change_is_refused(changes: Settings) -> None:
+    with pytest.raises(ModerationError):
+        make_draft(INITIAL, Steer(changes), None)
+
+
+@pytest.mark.parametrize(
+    ("losses", "change", "advice"),
+    [
+        ([3.0, 2.0, 2.05], None, None),
+        ([3.0, 2.0, 2.01, 2.08, 4.0], None, (300, 0.1)),
+        ([3.0, 2.0, 4.0], {"old_learning_rate": 0.02}, (200, 0.02)),
+        ([3.0, 2.0, 4.0], {"old_learning_rate": 0.9}, (200, None)),
+        ([3.0, 2.0, 1.9, 4.0], {"old_learning_rate": 0.9}, (300, 0.1)),
+        ([3.0, 2.0, 4.0], {"has_new_dataset": True}, None),
+    ],
+)
+def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: tuple | None) -> None:
+    """The points are 100 tokens apart, and the change lies between the second and the third."""
+    curve = [
+        ValidationPoint(num_tokens=100 * number, bits_per_byte=loss, digest="", signer="")
+        for number, loss in enumerate(losses, 1)
+    ]
+    changes = [] if change is None else [SettingsChange(number=1, num_tokens=250, text="", **change)]
+    notice = find_spike(SimpleNamespace(validation_curve=curve, changes=changes, learning_rate=0.3))
+    assert advice == (notice and (notice.fields["to_tokens"], notice.fields["learning_rate"]))
+
+
+@pytest.mark.long
+def test_rollback_to_tokens_keeps_the_settings_and_moves_their_mark(tmp_path: Path, text: Path) -> None:
+    run = create_tiny_run(tmp_path / "admin", text)
+    folder = RunFolder(run.path)
+    digests = []
+    for seed in range(4):
+        add_update(folder, 1, make_noise(folder, 1e-4, seed), num_tokens=100)
+        digests.append(read_merged_weights(run.path).digest)
+    for invalid in ({"lr": float("nan")}, {"lr": 0}, {"round_s": 1e9}, {}):
+        with pytest.raises(ValueError, match=r"got|at least one"):
+            run.steer(**invalid)
+    run.steer(lr=0.001)
+    assert run.settings().changes[0].num_tokens == 400
+
+    run.rollback(to_tokens=250)
+    assert read_merged_weights(run.path).digest == digests[1]
+    assert run.settings().changes[0].num_tokens == 200 and run.settings().learning_rate == 0.001
+
+    # The only restore point has the updates that were rolled back, so it is no substitute for a deleted delta.
+    assert run.restore_points()
+    newest = add_update(
+        folder,
+        2,
+        make_noise(folder, 1e-4, 9),
+        num_tokens=500,
+        rollback_id=read_merged_weights(run.path).records.manifest.body.rollback_id,
+    )
+    run.sync()
+    get_blob_path(run.path / "blobs", newest.body.delta_hash).unlink()
+    with pytest.raises(ModerationError, match="neither the deltas nor a restore point"):
+        find_rollback_target(folder, 450)

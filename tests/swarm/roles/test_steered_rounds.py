@@ -1,0 +1,55 @@
+"""Sealers and guests follow a new length of rounds, and a node on hold takes nothing but decisions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt.moderation import Steer
+from tests.support.sim.guests import QuadraticModel
+from tests.swarm.node.cluster import STEP_TOKENS, USER_PAUSE
+from tests.swarm.node.mesh import Mesh
+from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
+from tests.swarm.roles.test_pooler import GUEST, list_pools, run_public
+
+
+@pytest.mark.parametrize(("old_s", "new_s"), [(16.0, 100.0), (3000.0, 32.0)])
+def test_guest_follows_within_two_rounds(tmp_path: Path, old_s: float, new_s: float) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guest = await start_guest(mesh, model, tmp_path)
+        await mesh.clock.sleep(40)
+        await mesh.decide(Steer(Settings(round_s=new_s)))
+        await mesh.clock.sleep(2 * new_s)
+        await guest.wait_for_credit(mesh, 1.5 * new_s / ROUND_S)
+        assert list_pools(sealer)[-1].num_tokens / STEP_TOKENS == pytest.approx(new_s, rel=0.15)
+        assert guest.num_lost_steps == 0
+
+    run_public(scenario, replace(make_genesis(), round_s=old_s))
+
+
+def test_guest_on_hold_neither_trains_nor_downloads_and_then_catches_up(tmp_path: Path) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        sealer = await mesh.join(0, pooling=model.pooling)
+        guest = await start_guest(mesh, model, tmp_path)
+        await start_guest(mesh, model, tmp_path, GUEST + 1)
+        await guest.wait_for_credit(mesh)
+        ledger = guest.node.ledger
+        ledger.hold = USER_PAUSE
+        digest = ledger.replica.digest
+        step = guest.trainer.step
+        await mesh.clock.sleep(3 * ROUND_S)
+        await sealer.sealer.seal()
+        await mesh.decide(Steer(Settings(learning_rate=0.5)))
+        await mesh.clock.sleep(ROUND_S)
+        assert ledger.replica.digest == digest != sealer.ledger.replica.digest and guest.trainer.step <= step + 1
+        assert ledger.roster.settings.learning_rate == 0.5
+        assert guest.node.catch_up.highest_offered < sealer.ledger.records.rank
+
+        ledger.hold = None
+        await guest.wait_for_credit(mesh, 3)
+
+    run_public(scenario, make_genesis())
