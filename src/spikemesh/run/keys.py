@@ -23,7 +23,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import PeerInfo, Ticket, decode_ticket, encode_ticket, is_portable_url
-from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
+from spikemesh.swarm.codec.ticket import MAX_TICKET_KEYS, MAX_TICKET_PEERS
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
 from spikemesh.swarm.sync.peers import to_peer_info
@@ -39,6 +39,9 @@ ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
 """The environment variable that overrides the folder of the admin keys."""
 
 ADDRESS_POLL_S = 1.0
+
+MAX_SEALER_ADDRESSES = 4
+"""A sealer reports its own addresses, and must not be able to make a ticket too long."""
 
 
 def get_admin_key_path(public_key: bytes) -> Path:
@@ -123,7 +126,8 @@ def make_ticket(folder: RunFolder, peers: Sequence[PeerInfo], invite: Identity |
     config = _read_ticket_options(folder)
     buckets = tuple(filter(is_portable_url, config.bucket))
     secret = None if invite is None else invite.secret
-    return encode_ticket(folder.read_run_id(), peers, buckets, secret, config.relay)
+    is_public = folder.read_genesis().is_public
+    return encode_ticket(folder.read_run_id(), peers, buckets, secret, config.relay, is_public=is_public)
 
 
 def _read_ticket_options(folder: RunFolder) -> NodeConfig:
@@ -157,25 +161,32 @@ def get_shared_invite(folder: RunFolder) -> Identity | None:
 def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     """Return a ticket that leads to the running node or, if no node is running, to the run's buckets.
 
+    The ticket of a public run also leads to its sealers.
+
     Args:
         folder: The node's folder.
         invite: The name of the invite to include, or False for none. True includes `get_shared_invite`.
 
     Raises:
-        TicketError: If there is neither a running node nor a bucket.
+        TicketError: If there is neither a running node nor a bucket, nor a relay at which to find a sealer.
         ModerationError: If the invite is unknown or revoked, or is another's and this machine lacks the admin key.
     """
     key = _find_invite(folder, invite) if invite is not False else None
     # A named invite may be used much later, so its ticket also lists other members, in case this one is offline.
-    others = _list_saved_members(folder)[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else ()
-    if folder.is_running and folder.ticket_path.is_file():
+    others = _list_saved_members(folder)[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else []
+    is_public = folder.read_genesis().is_public
+    if is_public and not others:
+        others = _list_other_sealers(folder)
+    saved = _read_saved_ticket(folder)
+    if saved is not None:
         # The node has saved the buckets and relays that it uses, which `config.toml` may no longer have.
-        saved = _read_saved_ticket(folder)
         secret = None if key is None else key.secret
-        return encode_ticket(saved.run_id, [*saved.peers, *others], saved.buckets, secret, saved.relays)
+        peers = [*saved.peers, *others]
+        return encode_ticket(saved.run_id, peers, saved.buckets, secret, saved.relays, is_public=is_public)
+    if is_public and _has_relays(folder):
+        return make_ticket(folder, [_describe_self(folder), *others], key)
     if others or _read_ticket_options(folder).bucket:
-        node_id = folder.read_node_id() or Identity.load_or_create(folder.path).id
-        return make_ticket(folder, others or [PeerInfo(id=node_id)], key)
+        return make_ticket(folder, others or [PeerInfo(id=_read_own_id(folder))], key)
     raise TicketError(
         f"no node is running in {folder.path}, so a ticket would lead nowhere.",
         hint=f"Start the node with `spikemesh join {quote_path(folder.path)}`.",
@@ -183,17 +194,56 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
 
 
 def get_public_ticket(folder: RunFolder) -> str:
-    """Return the running node's ticket for a web page. It has no invite, and leads only to this node.
+    """Return the ticket for a public run's page. It has no invite, and leads to this node and to the sealers.
 
-    Addresses in the node's own network are left out, unless there is no other way to reach it. The options `relay` and
-    `bucket` cannot hold credentials, so they stay.
+    The node need not have run yet. With relays, a key is enough to find a node, so the ticket outlives any change of
+    address. The options `relay` and `bucket` cannot hold credentials, so they stay.
     """
+    return make_ticket(folder, [_describe_self(folder), *_list_other_sealers(folder)], None)
+
+
+def _describe_self(folder: RunFolder) -> PeerInfo:
+    """Return this node's key, with only those addresses that are needed or are meant to be public."""
+    host, _, port = _read_bind(folder).rpartition(":")
+    known_port = int(port) or folder.read_port()
     saved = _read_saved_ticket(folder)
-    own = saved.peers[0]
-    addresses = tuple(text for text in own.addresses if _is_global(text))
-    if addresses or own.relay_url is not None:
-        own = PeerInfo(id=own.id, addresses=addresses, relay_url=own.relay_url)
-    return encode_ticket(saved.run_id, [own], saved.buckets, None, saved.relays)
+    addresses: tuple[str, ...] = ()
+    if saved is not None:
+        addresses = saved.peers[0].addresses
+    elif known_port and not ipaddress.ip_address(host.strip("[]")).is_unspecified:
+        addresses = (f"{host}:{known_port}",)
+
+    global_addresses = tuple(filter(_is_global, addresses))
+    if not _has_relays(folder):
+        addresses = global_addresses or addresses
+    elif int(port):  # Whoever chooses a port has a server or has forwarded the port, and expects direct connections.
+        addresses = global_addresses
+    else:
+        addresses = ()
+    return PeerInfo(id=_read_own_id(folder), addresses=addresses)
+
+
+def _list_other_sealers(folder: RunFolder) -> list[PeerInfo]:
+    """Return the other sealers, even those that are offline. They have addresses only in a run without relays."""
+    keys = sorted(read_records(folder.path).roster.sealers - {_read_own_id(folder)})
+    addresses = {}
+    if keys and not _has_relays(folder):
+        addresses = {peer.id: peer.addresses[:MAX_SEALER_ADDRESSES] for peer in folder.read_peers()}
+    return [PeerInfo(id=key, addresses=addresses.get(key, ())) for key in keys[: MAX_TICKET_KEYS - 1]]
+
+
+def _read_own_id(folder: RunFolder) -> bytes:
+    return folder.read_node_id() or Identity.load_or_create(folder.path).id
+
+
+def _read_bind(folder: RunFolder) -> str:
+    return folder.read_config(lambda name: name == "bind").bind
+
+
+def _has_relays(folder: RunFolder) -> bool:
+    from spikemesh.swarm.transport.relays import resolve_relays
+
+    return bool(resolve_relays(_read_ticket_options(folder).relay, _read_bind(folder)).urls)
 
 
 def _is_global(address: str) -> bool:
@@ -207,7 +257,10 @@ def _list_saved_members(folder: RunFolder) -> list[PeerInfo]:
     return [to_peer_info(peer) for peer in folder.read_peers() if roster.is_member(peer.id, proofs.get(peer.id))]
 
 
-def _read_saved_ticket(folder: RunFolder) -> Ticket:
+def _read_saved_ticket(folder: RunFolder) -> Ticket | None:
+    """Return the ticket of the running node, or None if it is not listening."""
+    if not (folder.is_running and folder.ticket_path.is_file()):
+        return None
     try:
         return decode_ticket(read_file(folder.ticket_path).decode(errors="replace"))
     except TicketError as error:

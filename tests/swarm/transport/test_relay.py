@@ -101,7 +101,9 @@ def test_sweeps_are_rare_and_only_for_known_peers():
     dialer = Dialer(["a", "b", "c"], lambda peer_id: peer_id == known, HANG_S)
     assert dialer.choose_relays(PeerAddress(id=invented, relay_url="b"), 0) == ["b"]
     assert dialer.choose_relays(PeerAddress(id=invented, relay_url="forged"), 0) == []
-    assert dialer.choose_relays(PeerAddress(id=known), 0) == []
+    assert dialer.choose_relays(PeerAddress(id=invented), 0) == []
+    assert dialer.choose_relays(PeerAddress(id=known), 0) == ["a", "b", "c"]
+    dialer.record_connection(known)
     peer = PeerAddress(id=known, relay_url="b")
     choices = [dialer.choose_relays(peer, now_s) for now_s in range(round(10 * SWEEP_PERIOD_S))]
     assert choices.count(["b", "a", "c"]) == NUM_PROMPT_SWEEPS + 9

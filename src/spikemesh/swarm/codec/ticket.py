@@ -3,7 +3,7 @@
 A ticket can be pasted, emailed or read aloud. It has this structure:
 
     ticket  = "spikemesh3" + base32(checksum + payload), in lowercase and without padding
-    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil, relays]
+    payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil, relays, is public]
     peer    = [peer id, addresses, URL of its home relay or nil]
 
 Each peer is a node of the run that a newcomer can contact. A *bucket* is shared storage, such as S3, through which
@@ -11,6 +11,7 @@ nodes can exchange updates instead. A ticket with an *invite* is a secret, becau
 
 A *relay* is a server that forwards traffic between nodes that cannot connect directly, and a peer's *home relay* is the
 one at which it can be reached. `relays` is the option `relay` of the node that made the ticket, if that is set.
+The ticket of a public run may name a peer only by its key, which is then dialed at all of these relays.
 
 The checksum is the first 4 bytes of a BLAKE3 hash.
 """
@@ -50,6 +51,10 @@ _BUCKET_URL = re.compile(r"([a-z0-9]+)://[A-Za-z0-9._~/-]+")
 
 
 MAX_TICKET_PEERS = 3
+"""How many peers a ticket names with all of their addresses."""
+
+MAX_TICKET_KEYS = 8
+"""How many peers a ticket may name in all. A public run's ticket also lists its sealers, which take little room."""
 
 _RELAY_URL = r"https?://[!-+\--~]+"  # Any printable character except for spaces and commas.
 _RELAYS = re.compile(rf"|none|public|{_RELAY_URL}(,{_RELAY_URL}){{0,3}}")
@@ -62,10 +67,11 @@ _BucketUrl = Annotated[str, Meta(max_length=MAX_BUCKET_CHARS)]
 
 class _Payload(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     run_id: Hash
-    peers: Annotated[tuple[_Peer, ...], Meta(min_length=1, max_length=MAX_TICKET_PEERS)]
+    peers: Annotated[tuple[_Peer, ...], Meta(min_length=1, max_length=MAX_TICKET_KEYS)]
     buckets: Annotated[tuple[_BucketUrl, ...], Meta(max_length=MAX_BUCKETS)]
     invite: Id | None
     relays: Annotated[str, Meta(max_length=200)] = ""
+    is_public: bool = False
 
 
 @dataclass(frozen=True)
@@ -78,6 +84,8 @@ class Ticket:
     invite: bytes | None = field(default=None, repr=False)
     relays: str = ""
     """`none`, `public`, or up to four URLs separated by commas. Empty if the ticket does not say."""
+    is_public: bool = False
+    """Whether the run is public. The ticket's holder then waits for as long as no peer responds."""
 
 
 _PAYLOAD_DECODER = msgspec.msgpack.Decoder(_Payload)
@@ -95,15 +103,21 @@ def encode_ticket(
     buckets: tuple[str, ...] = (),
     invite: bytes | None = None,
     relays: str = "",
+    *,
+    is_public: bool = False,
 ) -> str:
-    """Create a ticket for a run, with up to `MAX_TICKET_PEERS` nodes to contact and an invite's private key.
+    """Create a ticket for a run, with up to `MAX_TICKET_KEYS` nodes to contact and an invite's private key.
 
     Raises:
         ValueError: If the run id, an address or a bucket URL is invalid.
     """
     contacts = tuple((peer.id, peer.addresses, peer.relay_url) for peer in peers)
-    fields = (run_id, contacts, buckets, invite)
-    payload = encode((*fields, relays) if relays else fields)
+    fields: list[object] = [run_id, contacts, buckets, invite]
+    if relays or is_public:
+        fields.append(relays)
+    if is_public:
+        fields.append(True)
+    payload = encode(fields)
     text = PREFIX + _encode_base32(_compute_checksum(payload) + payload)
     try:
         decode_ticket(text)
@@ -141,7 +155,7 @@ def decode_ticket(text: str) -> Ticket:
         peers = tuple(PeerInfo(id=key, addresses=addresses, relay_url=relay) for key, addresses, relay in fields.peers)
         for peer in peers:
             check_peer(peer)
-        return Ticket(fields.run_id, peers, fields.buckets, fields.invite, fields.relays)
+        return Ticket(fields.run_id, peers, fields.buckets, fields.invite, fields.relays, fields.is_public)
     except InvalidData as error:
         problem = f"the ticket is intact, but from an incompatible version of spikemesh: {error}"
         raise TicketError(problem, hint=advise_upgrade()) from error

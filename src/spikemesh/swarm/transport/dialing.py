@@ -70,9 +70,10 @@ class Dialer:
         """Return the relays through which to dial `peer` now, in order. A sweep counts as failed until it succeeds."""
         advertised = [url for url in self.relay_urls if url == peer.relay_url]
         others = [url for url in self.relay_urls if url != peer.relay_url]
-        is_placeholder = not peer.addresses and peer.relay_url is None  # As in a ticket for shared storage only.
-        if not others or is_placeholder or not self._deserves_sweep(peer.id):
+        if not others or not self._deserves_sweep(peer.id):
             return advertised
+        if len(self.relay_urls) == 1:  # This costs no more than dialing a peer at its home relay.
+            return others
         failed = self._failed_sweeps.get(peer.id, _FailedSweeps())
         if failed.count >= NUM_PROMPT_SWEEPS and now_s < failed.last_s + SWEEP_PERIOD_S:
             return advertised
