@@ -32,7 +32,7 @@ def create(
     *,
     data: str | Path | Sequence[str] | None = None,
     column: str | None = None,
-    name: str = "spikemesh",
+    name: str | None = None,
     model: str | Path | None = None,
     init_from: str | Path | Run | None = None,
     preset: str | Path | None = None,
@@ -41,7 +41,7 @@ def create(
     tokens: int | str | None = None,
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
-    public: bool = False,
+    public: bool | None = None,
     eval_data: str | Path | None = None,
 ) -> Run:
     """Create a new run in `folder`, with you as its admin.
@@ -59,13 +59,13 @@ def create(
             firing thresholds and the validation set. None uses the source code of Python's standard library. A warning
             is logged if the text is too small to fill half of the vocabulary.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
-        name: A human-readable name for the run.
+        name: A human-readable name for the run. The default is that of the run in `init_from`, or `"spikemesh"`.
         model: The model to train: `"hf:OWNER/NAME"` or a local folder of Hugging Face transformers, a Python file that
             defines a `Family`, or the name of an installed one. The default is the spiking model.
         init_from: An earlier run, the path of one of its restore points (older models that its node has kept), or a
             model file, which supplies the new run's weights, tokenizer and model config. An earlier run also supplies
-            its node's dataset and options, and the training config unless `preset` is given. The earlier run may have
-            been trained with `attach`. A model file gets the training config of the closest built-in preset.
+            its credit, its current dataset, its node's options, and its current training config unless `preset` is
+            given. It may have been trained with `attach`. A model file gets the training config of the closest preset.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
@@ -78,6 +78,7 @@ def create(
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
             `"none"`, or URLs separated by commas. Tickets pass them on.
         public: Whether guests (workers without an invite) may train too. Sealers screen and pool their updates.
+            By default, only a run that continues a public one is public.
         eval_data: Private text on which your node measures updates. The default is random parts of its dataset.
 
     Returns:
@@ -107,7 +108,8 @@ def create(
         if notice.level == "warning":
             log_notice(notice)
 
-    check_run_name(name)
+    if name is not None:
+        check_run_name(name)
     check_seed(seed)
     location = None if data is None else join_locations(data)
     check_dataset_exists(location)

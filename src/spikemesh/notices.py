@@ -36,6 +36,9 @@ class Code(StrEnum):
 
     # Events of starting and stopping
     REQUESTING_RUN = auto()
+    WAITING_FOR_RUN = auto()
+    TICKET_CHANGED = auto()
+    PAGE_TICKET_UNUSABLE = auto()
     DOWNLOADING_INITIAL_WEIGHTS = auto()
     NODE_STARTED = auto()
     NODE_RETURNED = auto()
@@ -125,6 +128,9 @@ class Code(StrEnum):
     RUN_REOPENED = auto()
     SETTINGS_CHANGED = auto()
     OWN_DATA_KEPT = auto()
+    MODEL_SHAPE_KEPT = auto()
+    NEWER_SETTINGS_KEPT = auto()
+    EARLIER_HISTORY_LOST = auto()
 
     # Events of checking this machine before a node starts
     USAGE_ESTIMATED = auto()
@@ -169,6 +175,7 @@ class Code(StrEnum):
     BUDGET_NEARLY_FULL = auto()
     POOLING_PAUSED = auto()
     GUEST_WORK_UNUSED = auto()
+    GUESTS_WAITING = auto()
 
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()

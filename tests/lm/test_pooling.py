@@ -137,7 +137,7 @@ def test_only_a_public_run_can_set_the_length_of_rounds(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"outer\.round_s"):
         spikemesh.create(tmp_path / "private", **options)
     with pytest.raises(ValueError, match=r"outer\.round_s"):
-        spikemesh.create(tmp_path / "private", init_from=tmp_path / "public")
+        spikemesh.create(tmp_path / "private", init_from=tmp_path / "public", public=False, **options)
 
 
 def test_only_a_sealer_needs_text_and_torch_at_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,6 +40,7 @@ from spikemesh.run.create import (
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
+from spikemesh.swarm.crdt.records import Ancestry
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_spans
 from spikemesh.utils.files.capacity import require_memory
@@ -194,6 +195,7 @@ def create_run_from_weights(
     *,
     name: str,
     dataset: NewDataset | None = None,
+    ancestry: Ancestry | None = None,
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
@@ -215,6 +217,8 @@ def create_run_from_weights(
 
     dataset = dataset or NewDataset()
     description = _describe_run(preset, dataset)
+    if ancestry is not None:
+        description["ancestry"] = ancestry
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
 
 

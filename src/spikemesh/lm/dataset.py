@@ -11,6 +11,7 @@ docs/design/datasets.md has the reasons. Importing this module does not import n
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from functools import lru_cache
 from typing import Annotated, Literal, TypeVar
@@ -25,7 +26,8 @@ from spikemesh.lm.data.listing import Excluded, Folder, Hub, Listing, Web, check
 from spikemesh.run.backups import read_original
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import VALIDATION, RunFolder
-from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
+from spikemesh.swarm.codec.records import MAX_NAME_CHARS
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Roster, Settings
 
 STANDARD_LIBRARY: Literal["python-stdlib"] = "python-stdlib"
 
@@ -102,6 +104,16 @@ def read_run_dataset(genesis: Genesis, settings: Settings = UNCHANGED) -> RunDat
         return dataset
     new = _decode_replaced_dataset(settings.dataset)
     return msgspec.structs.replace(dataset, source=new.source, num_text_bytes=new.num_text_bytes)
+
+
+def list_dataset_names(roster: Roster) -> list[str]:
+    """Return `RunDataset.name` of each dataset of a run and of the runs that it continues, oldest first."""
+    genesis = roster.genesis
+    names = list(genesis.ancestry.datasets) if genesis.ancestry else []
+    for settings in (UNCHANGED, *(steering.changes for _, steering in roster.steerings)):
+        with contextlib.suppress(InvalidData):  # No worker has trained on such a dataset.
+            names.append(read_run_dataset(genesis, settings).name[:MAX_NAME_CHARS])
+    return list(dict.fromkeys(names))
 
 
 def _decode(data: bytes, kind: type[T]) -> T:

@@ -38,7 +38,7 @@ def generate(
 
     Args:
         source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
-        prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise "def ".
+        prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise empty.
         num_bytes: The maximum number of bytes to generate.
         temperature: The sampling temperature, where 0 is greedy decoding.
         top_k: Sample only from the `top_k` most likely tokens. 0 allows all tokens.
@@ -114,7 +114,7 @@ def watch(
 
     Args:
         source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
-        prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise "def ".
+        prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise empty.
         num_bytes: The maximum number of bytes to generate. 0 records only the prompt.
         temperature: The sampling temperature, where 0 is greedy decoding.
         seed: The random seed. The text is the same as from `generate` with this seed and temperature.
@@ -148,7 +148,7 @@ def watch(
 def encode_prompt(prompt: str | bytes | None, source: Path) -> bytes:
     """Return a prompt as bytes. None gives the default for the model at `source`. Raise `TypeError` for other types."""
     if prompt is None:
-        prompt = SHIPPED_PROMPT if find_model(source) == SHIPPED_FILE else "def "
+        prompt = SHIPPED_PROMPT if find_model(source) == SHIPPED_FILE else ""
     if not isinstance(prompt, str | bytes):
         raise TypeError(f"expected one prompt as str or bytes, got {type(prompt).__name__}")
     return prompt.encode() if isinstance(prompt, str) else prompt

@@ -1,13 +1,13 @@
 """Read what a new run takes over from a trained model, for `spikemesh init --from`.
 
 A model file passes on its weights and its config, which includes the tokenizer. An earlier run also passes on its
-training config, its dataset and its node's options.
+training config, its node's options, and what `earlier_run.py` reads.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,22 +15,20 @@ from spikemesh.errors import DataError, join_sentences
 from spikemesh.lm.create import NamedTensors
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.data.listing import DEFAULT_COLUMN
-from spikemesh.lm.dataset import read_run_dataset
-from spikemesh.lm.dataset_setup import NewDataset
 from spikemesh.lm.evaluator import make_eval_options
 from spikemesh.lm.family import Family, FamilyConfig
 from spikemesh.lm.presets import PRESET_NAMES, Preset, build_preset, flatten_sections, load_preset
 from spikemesh.lm.reference import compute_reference_losses, losses_agree
 from spikemesh.lm.registry import read_family
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import PERMISSION_OPTIONS, decode_dataset
 from spikemesh.run.create import read_inherited_options
-from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.run.restore.points import get_run_folder
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.progress import Progress
 
@@ -47,15 +45,25 @@ class PretrainedModel:
 
     @classmethod
     def read(
-        cls, source: Path, preset: str | Path | None = None, overrides: Mapping[str, object] = {}
+        cls,
+        source: Path,
+        earlier: EarlierRun | None,
+        preset: str | Path | None,
+        overrides: Mapping[str, object],
+        *,
+        public: bool,
+        on_notice: Callable[[Notice], None],
     ) -> PretrainedModel:
         """Read a trained model and resolve the configs for continuing its training.
 
         Args:
             source: A run's folder, one of its restore points, or a model file.
+            earlier: The run in `source`. None for a model file.
             preset: The preset that supplies the training config. If None, the new run takes the training config of the
                 run in `source`, or that of the closest built-in preset if `source` is a model file.
             overrides: Config values to replace. They must not change what the model computes.
+            public: Whether the new run is public.
+            on_notice: Receives a warning if `preset` describes a model of another shape.
 
         Raises:
             ValueError: If the overrides do not fit the weights.
@@ -63,9 +71,12 @@ class PretrainedModel:
             InvalidData: If the file does not contain a spikemesh model.
         """
         # Computing a run's weights is slow, so they are read only after the preset and the overrides are checked.
-        folder = RunFolder(get_run_folder(source))
-        file_weights = None if folder.has_genesis else read_model(source)
-        family = read_family(folder.read_genesis()) if file_weights is None else SpikingFamily(file_weights.config)
+        file_weights = None
+        if earlier is not None:
+            family = read_family(earlier.genesis)
+        else:
+            file_weights = read_model(source)
+            family = SpikingFamily(file_weights.config)
         config = family.config
         if isinstance(config, FamilyConfig) and overrides.get("model.merges", config.merges) != config.merges:
             raise ValueError(
@@ -73,17 +84,19 @@ class PretrainedModel:
                 "cannot be changed. To use another tokenizer, start from new weights"
             )
         source_values = flatten_sections({"model": config.to_dict()})
-        if preset is None and folder.has_genesis:
-            genesis = folder.read_genesis()
-            source_values |= flatten_sections({"train": genesis.train, "outer": genesis.outer})
+        if preset is None and earlier is not None:
+            source_values |= earlier.inherit_config(public=public)
         else:
+            is_users_preset = preset is not None
             preset = preset or find_closest_preset(config)
             if preset in PRESET_NAMES and not isinstance(family, SpikingFamily):
                 raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
             configs = load_preset(preset, {}, type(family), family.files)
+            if is_users_preset and _asks_for_other_shape(configs, family):
+                on_notice(_describe_kept_shape(source, preset))
             source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
-            if folder.has_genesis and configs.train.step_size == 1:  # It was measured for the family's optimizers.
-                source_values["train.step_size"] = folder.read_genesis().train["step_size"]
+            if earlier is not None and configs.train.step_size == 1:  # It was measured for the family's optimizers.
+                source_values["train.step_size"] = earlier.genesis.train["step_size"]
         configs = build_preset({**source_values, **overrides}, type(family), family.files)
         if not _compute_the_same(configs.family, family):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
@@ -94,6 +107,21 @@ class PretrainedModel:
         if file_weights is None:
             return cls(configs, _iter_tensors(family, read_merged_weights(source).theta), preset)
         return cls(configs, ((name, file_weights.get_floats(name)) for name in file_weights.tensors), preset)
+
+
+def _asks_for_other_shape(preset: Preset, family: Family) -> bool:
+    """Return whether a preset has a section `[model]` whose tensors differ from those of `family`."""
+    defaults = load_preset(None, {}, type(family), family.files)
+    return preset.model != defaults.model and preset.family.tensors != family.tensors
+
+
+def _describe_kept_shape(source: Path, preset: str | Path) -> Notice:
+    return Notice.warning(
+        Code.MODEL_SHAPE_KEPT,
+        f"warning: the model keeps the shape of {source}, because trained weights cannot be resized. The preset "
+        f"{preset} supplies only the training hyperparameters",
+        hint="For a model of the preset's shape, create the run without --from.",
+    )
 
 
 def _iter_tensors(family: Family, theta: Vector) -> NamedTensors:
@@ -147,15 +175,6 @@ def load_inherited_corpus(
             f"{error.problem}\nThat is the dataset of {source}.",
             hint=join_sentences(error.hint, "Restore it, or pass another (--data)."),
         ) from error
-
-
-def inherit_dataset(source: Path) -> NewDataset | None:
-    """Return the public dataset of the run in `source`, with its validation set. A model file has none."""
-    folder = RunFolder(get_run_folder(source))
-    if not folder.has_genesis:
-        return None
-    genesis = folder.read_genesis()
-    return None if read_run_dataset(genesis).source is None else NewDataset(genesis.dataset)
 
 
 def _format_values(values: Mapping[str, object]) -> str:

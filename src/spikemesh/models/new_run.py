@@ -33,19 +33,22 @@ from spikemesh.lm.presets import (
     load_preset,
 )
 from spikemesh.lm.registry import DEFAULT_FAMILY, load_chosen_family, remember_family_file
-from spikemesh.models.inheritance import PretrainedModel, inherit_dataset, inherit_options, load_inherited_corpus
+from spikemesh.models.earlier_run import EarlierRun
+from spikemesh.models.inheritance import PretrainedModel, inherit_options, load_inherited_corpus
 from spikemesh.models.loading import find_source_run
 from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.progress import SILENT, Progress
 
+DEFAULT_NAME = "spikemesh"
+
 
 @dataclass(frozen=True, kw_only=True)
 class RunRequest:
     """The arguments of `spikemesh.create`, which documents them. The caller has parsed and checked each one."""
 
-    name: str
+    name: str | None
     model: str | None = None
     init_from: Path | None
     data: str | None
@@ -56,7 +59,7 @@ class RunRequest:
     seed: int
     buckets: Sequence[str]
     relay: str | None
-    public: bool
+    public: bool | None
 
 
 class Inheritance(NamedTuple):
@@ -105,10 +108,11 @@ def create_requested_run(
         What the run has inherited, if it continues from a trained model.
     """
     source = request.init_from
+    old_folder = None
     if source is not None:
         if request.model is not None:
             raise ValueError(f"a run that continues {source} keeps its model, so pass only one of --from and --model")
-        find_source_run(source)
+        old_folder = find_source_run(source)
     folder.require_new()
     network: dict[str, object] = {"bucket": request.buckets}
     if request.relay is not None:
@@ -117,14 +121,21 @@ def create_requested_run(
         fit = _create_from_scratch(folder, request, network, progress, on_notice)
         on_tokenizer(fit)
         return None
+    old_genesis = None if old_folder is None else old_folder.read_genesis()
+    name = request.name or (DEFAULT_NAME if old_genesis is None else old_genesis.name)
+    public = request.public
+    if public is None:
+        public = old_genesis is not None and old_genesis.is_public
     if is_attached_source(source):
         if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
             raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
         if request.public:
             raise ValueError(f"{source} is trained with `attach`, which works only in private runs")
-        continue_attached_run(folder, source, name=request.name, node_options=network)
+        continue_attached_run(folder, source, name=name, node_options=network)
         return None
-    model = PretrainedModel.read(source, request.preset, request.overrides)
+    earlier = None if old_folder is None else EarlierRun.read(source, on_notice)
+    ancestry = None if earlier is None else earlier.make_ancestry()
+    model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
     column = str(options.get("column", DEFAULT_COLUMN))
     chat_template = model.configs.family.chat_template
@@ -135,7 +146,7 @@ def create_requested_run(
     elif "data" in options:
         corpus = load_inherited_corpus(source, str(options["data"]), column, chat_template, progress)
         on_notice(describe_corpus(corpus))
-    dataset = inherit_dataset(source) if request.data is None else None
+    dataset = earlier.inherit_dataset() if earlier is not None and request.data is None else None
     if corpus is not None:
         on_notice(describe_tokens(TokenizedText(corpus.train_text, model.configs.family.tokenizer)))
         dataset = dataset or make_run_dataset(corpus, num_parameters=model.configs.family.num_parameters)
@@ -143,10 +154,11 @@ def create_requested_run(
         folder,
         model.configs,
         model.tensors,
-        name=request.name,
+        name=name,
         dataset=dataset,
+        ancestry=ancestry,
         node_options=options | network,
-        public=request.public,
+        public=public,
         progress=progress,
     )
     return Inheritance(options, model.preset)
@@ -170,7 +182,7 @@ def _create_from_scratch(
 ) -> TokenizerFit:
     column = request.column or DEFAULT_COLUMN
     configs = choose_model(request.model, request.preset, request.overrides)
-    check_new_model(folder, configs, public=request.public)
+    check_new_model(folder, configs, public=bool(request.public))
     options = {**make_eval_options(request.eval_data, column), **network}
     corpus = None
     if request.data is not None:
@@ -185,11 +197,11 @@ def _create_from_scratch(
     fit = create_run(
         folder,
         data=corpus,
-        name=request.name,
+        name=request.name or DEFAULT_NAME,
         preset=configs,
         seed=request.seed,
         node_options=options,
-        public=request.public,
+        public=bool(request.public),
         progress=progress,
     )
     if request.model is not None and request.model.endswith(".py"):

@@ -34,7 +34,7 @@ from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.codec import decode_ticket
-from spikemesh.swarm.crdt import Genesis, Roster, Settings
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Roster, Settings
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.events import EventBus, Listener
 from spikemesh.swarm.identity import Identity
@@ -195,8 +195,10 @@ async def run_node(
             plan.check_run(genesis)
         training = training and training.accept_run(genesis, roster.settings)
         state_bytes = None if training is None else training.state_bytes
-        check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config)
         is_new = contact is not None and plan.folder.read_node_id() is None
+        # If a decision kept a node from restarting, the node would never learn that the admin has taken it back.
+        changes = roster.settings if is_new else UNCHANGED
+        check_join(plan.folder.path, genesis, state_bytes=state_bytes, config=plan.config, changes=changes)
         if is_new:
             usage = None if training is None else training.estimate_usage(genesis, roster.settings)
             if training is None or usage is not None:

@@ -192,11 +192,29 @@ def test_changed_file_is_never_read(server: DatasetServer, tmp_path: Path, is_ha
     assert cache.reader.skipped.files.keys() == {server.get_url("part-03.jsonl")}
 
 
-def test_server_without_ranges_needs_a_hash(server: DatasetServer) -> None:
+def test_files_of_a_server_without_ranges_are_pinned_by_their_hashes(server: DatasetServer) -> None:
     server.files = FILES
     server.has_ranges = False
-    with pytest.raises(DataError, match="Append #sha256"):
-        list_dataset(server.get_url("part-00.jsonl"))
+    by_hand = join_locations([append_hash(server, name) for name in FILES])
+    assert list_dataset(server.get_url("part-{00..03}.jsonl")) == list_dataset(by_hand)
+
+
+@pytest.mark.parametrize(
+    ("limit", "num_bytes", "hint"),
+    [
+        ("MAX_DOWNLOAD_BYTES", sum(map(len, FILES.values())), "Append #sha256"),
+        ("MAX_HASHED_BYTES", max(map(len, FILES.values())), "Use a server"),
+    ],
+)
+def test_too_much_to_hash_is_refused_before_any_download(
+    server: DatasetServer, monkeypatch: pytest.MonkeyPatch, limit: str, num_bytes: int, hint: str
+) -> None:
+    server.files = FILES
+    server.has_ranges = False
+    monkeypatch.setattr(f"spikemesh.lm.data.urls.{limit}", num_bytes - 1)
+    monkeypatch.setattr("spikemesh.lm.data.urls.iter_blocks", lambda *_: pytest.fail("a file was downloaded"))
+    with pytest.raises(DataError, match=hint):
+        list_dataset(server.get_url("part-{00..03}.jsonl"))
 
 
 @pytest.mark.usefixtures("small_pieces")

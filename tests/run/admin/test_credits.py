@@ -7,8 +7,9 @@ from typing import Any, get_args
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from spikemesh.run.admin.credits import MAX_NAME_CHARS, MAX_WORKERS, clean_name, select_credited
+from spikemesh.run.admin.credits import MAX_NAME_CHARS, clean_name, select_credited
 from spikemesh.run.admin.history import Member, MemberRole
+from spikemesh.swarm.crdt.records import MAX_CREDITED_WORKERS
 
 
 def make_member(number: int, role: MemberRole, num_tokens: int, **fields: Any) -> Member:
@@ -43,6 +44,8 @@ def test_only_members_and_proven_guests_are_named() -> None:
 
 
 def test_a_flood_of_keys_is_only_counted() -> None:
-    members = [make_member(number, "guest", number, standing="established") for number in range(3 * MAX_WORKERS)]
+    members = [
+        make_member(number, "guest", number, standing="established") for number in range(3 * MAX_CREDITED_WORKERS)
+    ]
     workers, num_others = select_credited(members)
-    assert num_others == 2 * MAX_WORKERS == min(worker.num_tokens for worker in workers)
+    assert num_others == 2 * MAX_CREDITED_WORKERS == min(worker.num_tokens for worker in workers)

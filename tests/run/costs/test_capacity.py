@@ -17,6 +17,7 @@ from spikemesh.notices import Code
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import Footprint, check_join, check_pooling
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.units import format_bytes
 from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
@@ -104,6 +105,14 @@ def test_a_restart_counts_what_the_folder_holds(
     assert find_logged(caplog, Code.DISK_TOO_SMALL_FOR_SWARM)
     with pytest.raises(StoreFull):
         check_join(founder.path.with_name("new"), founder.read_genesis(), state_bytes=None, config=NodeConfig())
+
+
+def test_the_disk_is_checked_for_the_current_budget(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_free_bytes(monkeypatch, FOLLOWER_BYTES)
+    raised = Settings(budget_tokens=10**9)
+    check_join(founder.path, founder.read_genesis(), state_bytes=None, config=NodeConfig())
+    with pytest.raises(StoreFull):
+        check_join(founder.path, founder.read_genesis(), state_bytes=None, config=NodeConfig(), changes=raised)
 
 
 def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -113,7 +113,7 @@ def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: P
     assert sample.startswith("def ") and run("generate", folder, *options)[1] == sample
     assert run("export", folder, "-o", file)[0] == 0
     assert run("generate", file, *options)[1] == sample
-    assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == "def "
+    assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == ""
 
 
 def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp_path: Path, text: Path) -> None:

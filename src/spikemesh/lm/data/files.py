@@ -281,20 +281,21 @@ class DatasetFiles:
     def _download(self, file: DataFile, copy: IO[bytes]) -> None:
         copy.seek(0)
         digest = hashlib.sha256()
-        for block in self._iter_blocks(file):
+        for block in iter_blocks(self._client, file):
             digest.update(block)
             copy.write(block)
             self.num_read_bytes += len(block)
         if f"sha256={digest.hexdigest()}" != file.pin:
-            raise Unreadable(f"does not have the hash in its URL, but sha256={digest.hexdigest()}")
+            raise Unreadable(f"does not have the hash that it was listed with, but sha256={digest.hexdigest()}")
 
-    def _iter_blocks(self, file: DataFile) -> Iterator[bytes]:
-        """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
-        with self._client.get(file.name, {}) as response:
-            if read_file_size(response) != file.num_bytes:
-                raise _explain_change(response, "size")
-            for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
-                yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
+
+def iter_blocks(client: Client, file: DataFile) -> Iterator[bytes]:
+    """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
+    with client.get(file.name, {}) as response:
+        if read_file_size(response) != file.num_bytes:
+            raise _explain_change(response, "size")
+        for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
+            yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
 
 
 def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
@@ -303,7 +304,7 @@ def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
         return FileMissing("its server sends a web page instead, such as one about maintenance or a login")
     hint = (
         "Even copying a file can change its ETag. Have the file restored on its server, pass a copy of the dataset "
-        "(--data), or ask the admin to continue in a new run with `spikemesh init NEW --from FOLDER --data URL`."
+        "(--data), or ask the admin to list the dataset again with `spikemesh admin steer FOLDER --data URL`."
     )
     return Unreadable(f"changed since the run was created: it has another {what}", hint=hint)
 

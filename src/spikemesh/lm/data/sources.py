@@ -1,4 +1,4 @@
-"""List the files of a dataset that a user has named, without downloading any of them."""
+"""List the files of a dataset that a user has named. Only a file that needs a hash is downloaded."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,16 +12,20 @@ from itertools import islice
 from urllib.parse import quote
 
 from spikemesh.errors import DataError, MissingPackage
-from spikemesh.lm.data.files import Retrier, read_file_size
+from spikemesh.lm.data.files import Retrier, iter_blocks, read_file_size
 from spikemesh.lm.data.http import Client, FileTooShort, is_web_page
 from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
 
 NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 NUM_THREADS = 8
+MAX_DOWNLOAD_BYTES = 1 << 30
+"""The most that is downloaded to compute hashes, which takes 90 seconds at 100 Mbit/s."""
 
 
 def pin_urls(patterns: Sequence[str], retrier: Retrier) -> list[DataFile]:
     """Ask the servers for the size and the ETag of each file. Empty files are left out.
+
+    If a server cannot send parts of a file with a strong ETag, the file is downloaded to compute its hash.
 
     Args:
         patterns: Each is a URL that may end in `#sha256=HEX`, or a pattern. Any URL may have ranges of numbers, as in
@@ -38,8 +43,15 @@ def pin_urls(patterns: Sequence[str], retrier: Retrier) -> list[DataFile]:
         raise DataError(f"a dataset may have at most {MAX_FILES:,} files.", hint="Name fewer of them.")
     client = Client(allows_private=True)  # The user has chosen these URLs.
     with ThreadPoolExecutor(NUM_THREADS) as threads:
-        files = threads.map(partial(_pin_url, client, retrier), dict.fromkeys(urls))
-        return [file for file in files if file.num_bytes]
+        answers = threads.map(partial(_pin_url, client, retrier), dict.fromkeys(urls))
+        files = [file for file in answers if file.num_bytes]
+    if sum(file.num_bytes for file in files if not file.pin) > MAX_DOWNLOAD_BYTES:
+        raise DataError(
+            "the dataset's server does not send parts of files with a strong ETag, and computing their hashes would "
+            f"download more than {MAX_DOWNLOAD_BYTES >> 20:,} MiB.",
+            hint="Append #sha256=HASH to each URL, with the hash from sha256sum, or put the files on another server.",
+        )
+    return [file if file.pin else _pin_by_hash(client, retrier, file) for file in files]
 
 
 def _expand_ranges(pattern: str) -> Iterator[str]:
@@ -83,6 +95,7 @@ def _expand_s3(pattern: str) -> Iterator[str]:
 
 
 def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
+    """Describe a file without downloading it. Its pin is empty if that needs a download."""
     url, _, given_hash = location.partition("#")
     if not is_plain_url(url):
         # The message leaves the URL out, because it may hold a password.
@@ -113,15 +126,27 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
         raise DataError(f"cannot use {url}: {error.problem}.", hint=error.hint or hint) from error
     if num_bytes is None:
         raise DataError(f"cannot use {url}: its server does not state its size.", hint="Put it on another server.")
-    if given_hash and num_bytes > MAX_HASHED_BYTES:
+    can_stream = has_ranges and ETAG_PIN.fullmatch(etag)
+    if can_stream and not given_hash:
+        return DataFile(url, num_bytes, etag)
+    if num_bytes > MAX_HASHED_BYTES:
+        remedy = "Leave the hash out" if can_stream else "Use a server that sends parts of files with a strong ETag"
         raise DataError(
             f"{url} has more than {MAX_HASHED_BYTES >> 20} MiB, and workers would have to download all of it to check "
             "its hash.",
-            hint="Leave the hash out, or split the file.",
+            hint=f"{remedy}, or split the file.",
         )
-    if not given_hash and not (has_ranges and ETAG_PIN.fullmatch(etag)):
-        raise DataError(
-            f"cannot use {url}: its server does not send parts of files with a strong ETag.",
-            hint="Append #sha256=HASH to the URL, with the hash from sha256sum, or put the file on another server.",
-        )
-    return DataFile(url, num_bytes, given_hash or etag)
+    return DataFile(url, num_bytes, given_hash)
+
+
+def _pin_by_hash(client: Client, retrier: Retrier, file: DataFile) -> DataFile:
+    def download() -> DataFile:
+        digest = hashlib.sha256()
+        for block in iter_blocks(client, file):
+            digest.update(block)
+        return DataFile(file.name, file.num_bytes, f"sha256={digest.hexdigest()}")
+
+    try:
+        return retrier.call(download)
+    except DataError as error:
+        raise DataError(f"cannot download {file.name}: {error.problem}.", hint="Check its server.") from error

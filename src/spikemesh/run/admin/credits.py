@@ -7,14 +7,14 @@ shown as it was typed.
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
-import msgspec
+from msgspec.structs import replace
 
 from spikemesh.run.admin.history import Member, list_members
 from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt.records import MAX_CREDITED_WORKERS, Ancestry, CreditedWorker
 
-MAX_WORKERS = 500
 MAX_NAME_CHARS = 24
 KEY_DIGITS = 16
 PROVEN_STANDINGS = ("established", "no longer established")
@@ -22,19 +22,24 @@ MIN_GUEST_SHARE = 0.01
 """A guest that has never been established is named only if it has this fraction of all tokens."""
 
 
-class CreditedWorker(msgspec.Struct, frozen=True, kw_only=True):
-    """A worker's name, which is safe to publish and may be empty, the start of its key in hex, and its credit."""
+def list_credited(records: RecordSet, also_banned: Set[bytes] = frozenset()) -> tuple[list[CreditedWorker], int]:
+    """Apply `select_credited` to all workers of a run, and add those of the runs that it continues.
 
-    name: str
-    key: str
-    is_guest: bool
-    num_updates: int
-    num_tokens: int
+    Each group has its own limit, so that the earlier workers cannot keep a newcomer off the list.
 
+    Args:
+        also_banned: Keys that were banned after `records` were saved.
+    """
+    banned = {key.hex()[:KEY_DIGITS] for key in (*records.roster.banned, *also_banned)}
+    members = [member for member in list_members(records) if member.key[:KEY_DIGITS] not in banned]
+    workers, num_others = select_credited(members)
 
-def list_credited(records: RecordSet) -> tuple[list[CreditedWorker], int]:
-    """Apply `select_credited` to all workers of a run."""
-    return select_credited(list_members(records))
+    ancestry = records.roster.genesis.ancestry or Ancestry()
+    for worker in ancestry.workers:
+        if worker.key not in banned:
+            workers.append(replace(worker, name=clean_name(worker.name)))  # The founder may have forged the list.
+    workers.sort(key=lambda worker: -worker.num_tokens)
+    return workers, num_others + ancestry.num_other_workers
 
 
 def select_credited(members: Iterable[Member]) -> tuple[list[CreditedWorker], int]:
@@ -55,7 +60,7 @@ def select_credited(members: Iterable[Member]) -> tuple[list[CreditedWorker], in
         )
         for member in workers
         if member.role != "guest" or member.standing in PROVEN_STANDINGS or member.num_tokens >= min_tokens
-    ][:MAX_WORKERS]
+    ][:MAX_CREDITED_WORKERS]
     return credited, len(workers) - len(credited)
 
 

@@ -32,7 +32,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import Selection, max_delta_bytes
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import SCRATCH_BYTES_PER_PARAMETER, compute_pool_fraction, estimate_delta_bytes
@@ -56,9 +56,6 @@ POOLING_COPIES = 2
 """While a sealer closes a batch of guests' updates, it collects the next batch."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
-
-PROTOCOL_OVERHEAD = 0.1
-"""Packet headers, records and repeated downloads, as a fraction of the payload."""
 
 FOLLOWER_PROCESS_BYTES = 80_000_000
 """The memory of a node that does not train, with no model."""
@@ -224,12 +221,15 @@ def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprin
     return footprint.as_pool(TYPICAL_SEALERS) if genesis.is_public else footprint
 
 
-def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig) -> None:
+def check_join(
+    folder: Path, genesis: Genesis, *, state_bytes: int | None, config: NodeConfig, changes: Settings = UNCHANGED
+) -> None:
     """Check that this machine can hold a node of a run. Training and scoring check their own memory.
 
     Args:
         state_bytes: The size of one saved training state, or None if the node does not train.
         config: The node's options, which include its disk budgets.
+        changes: The settings that replace the run's first ones.
 
     Raises:
         StoreFull: The disk is too small.
@@ -237,8 +237,9 @@ def check_join(folder: Path, genesis: Genesis, *, state_bytes: int | None, confi
     """
     footprint = read_footprint(genesis, state_bytes)
     num_updates = SHORT_RUN_UPDATES
-    if genesis.budget_tokens is not None and genesis.round_tokens is not None:
-        num_updates = math.ceil(genesis.budget_tokens / genesis.round_tokens)
+    settings = Settings.initial(genesis).apply(changes)
+    if settings.budget_tokens is not None and settings.round_tokens is not None:
+        num_updates = math.ceil(settings.budget_tokens / settings.round_tokens)
     _check_disk(folder, footprint, num_updates=num_updates, config=config)
     needed_bytes = estimate_host_bytes(genesis.num_coordinates)
     available_bytes = available_memory_bytes()

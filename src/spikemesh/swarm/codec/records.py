@@ -17,6 +17,7 @@ violation. Encoders raise the first message as a `ValueError`, and decoders rais
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -31,7 +32,16 @@ from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
-from spikemesh.swarm.crdt.records import FORMAT, MAX_BUDGET_TOKENS, MAX_COUNTER, MAX_POOL_ENTRIES, Scalar
+from spikemesh.swarm.crdt.records import (
+    FORMAT,
+    MAX_BUDGET_TOKENS,
+    MAX_COUNTER,
+    MAX_CREDITED_WORKERS,
+    MAX_EARLIER_DATASETS,
+    MAX_POOL_ENTRIES,
+    Ancestry,
+    Scalar,
+)
 from spikemesh.utils.coordinates import TensorSpec
 
 if TYPE_CHECKING:
@@ -284,6 +294,19 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from check_range("number of coordinates", genesis.num_coordinates, 1, MAX_COORDINATES)
     yield from _find_buffer_problems(genesis)
     yield from _find_local_tensor_problems(genesis)
+    if genesis.ancestry:
+        yield from _find_ancestry_problems(genesis.ancestry)
+
+
+def _find_ancestry_problems(ancestry: Ancestry) -> Iterator[str]:
+    yield from check_range("number of earlier workers", len(ancestry.workers), 0, MAX_CREDITED_WORKERS)
+    yield from check_range("number of other earlier workers", ancestry.num_other_workers, 0, MAX_COUNTER)
+    yield from check_range("number of earlier datasets", len(ancestry.datasets), 0, MAX_EARLIER_DATASETS)
+    for name in (*ancestry.datasets, *(worker.name for worker in ancestry.workers)):
+        yield from check_range("length of a name from an earlier run", len(name), 0, MAX_NAME_CHARS)
+    for worker in ancestry.workers:
+        if not re.fullmatch("[0-9a-f]{16}", worker.key) or worker.num_updates < 1 or worker.num_tokens < 0:
+            yield "an earlier worker needs a key of 16 hex digits, an update, and no negative number of tokens"
 
 
 def _find_budget_problems(genesis: Genesis) -> Iterator[str]:

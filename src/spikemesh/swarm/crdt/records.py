@@ -58,6 +58,28 @@ class LocalTensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     identity: str = ""
 
 
+MAX_CREDITED_WORKERS = 500
+MAX_EARLIER_DATASETS = 256
+
+
+class CreditedWorker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A worker's name, which may be empty, the first 16 hex digits of its key, and its credit."""
+
+    name: str
+    key: str
+    is_guest: bool
+    num_updates: int
+    num_tokens: int
+
+
+class Ancestry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Who has trained a run's initial weights in earlier runs, and the names of their datasets, oldest first."""
+
+    workers: tuple[CreditedWorker, ...] = ()
+    num_other_workers: int = 0
+    datasets: tuple[str, ...] = ()
+
+
 class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The immutable description of a run. The hash of its canonical encoding is the run id.
 
@@ -91,6 +113,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         init_bytes: Size of the initial weights file.
         fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
             the parameter equals its initial value plus `n * 2**fixed_point_exponent / WEIGHT_ONE`.
+        ancestry: Only a run that continues another has this field. It serves only to give credit.
     """
 
     format: int = FORMAT
@@ -115,6 +138,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     init_hash: bytes
     init_bytes: int
     fixed_point_exponent: int = -26
+    ancestry: Ancestry | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def num_coordinates(self) -> int:

@@ -10,8 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-import msgspec
 import pytest
 import torch
 import yaml
@@ -21,10 +21,11 @@ from safetensors.torch import load_file, save_file
 import spikemesh
 from spikemesh.errors import CheckpointError, ModelMismatch, StoreFull
 from spikemesh.lm.data.listing import DataFile, Hub, Listing
-from spikemesh.lm.dataset import RunDataset, encode_run_dataset
+from spikemesh.lm.dataset import ReplacedDataset, encode_replaced_dataset
 from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import Measurement, render_card
 from spikemesh.models.spiking.export.export import FILE_NAMES
+from spikemesh.run.config.site_config import About, SiteConfig, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from tests.hang import HANG_S
@@ -136,20 +137,31 @@ def test_card_keeps_a_harmless_name_and_has_no_empty_table(text: Path, tmp_path:
     assert "`\ufffd\ufffd\ufffd`" in body and "|" not in body.split("## Credits")[1]
 
 
-def test_card_links_a_hub_dataset_and_omits_banned_workers(text: Path, tmp_path: Path) -> None:
+def test_card_links_each_hub_dataset_and_omits_banned_workers(text: Path, tmp_path: Path) -> None:
     handle = create_tiny_run(tmp_path / "run", text)
     folder = RunFolder(handle.path)
     add_update(folder, 1, make_noise(folder, 1e-2, 1), name="ada", num_tokens=500)
     banned = add_update(folder, 2, make_noise(folder, 1e-2, 2), name="mallory", num_tokens=500)
     handle.ban(banned.body.signer.hex())
+    for repo in ("owner/name", "owner/second", "owner/name"):
+        listing = Listing(origin=Hub(repo, "0" * 40), column="text", train=(DataFile("x.txt", 1),))
+        description = encode_replaced_dataset(ReplacedDataset(source=listing, num_text_bytes=1))
+        with mock.patch("spikemesh.lm.steering.describe_new_dataset", return_value=(description, [])):
+            handle.steer(data=f"hf:{repo}")
     model = SavedModel(handle.path)
-    merged = model.merged
-    listing = Listing(origin=Hub("owner/name", "0" * 40), column="text", train=(DataFile("x.txt", 1),))
-    genesis = msgspec.structs.replace(merged.genesis, dataset=encode_run_dataset(RunDataset(source=listing)))
-    _, front_matter, body = render_card(model.weights, merged._replace(genesis=genesis), None).split("---\n", 2)
-    assert yaml.safe_load(front_matter)["datasets"] == ["owner/name"]
+    _, front_matter, body = render_card(model.weights, model.merged, None).split("---\n", 2)
+    assert yaml.safe_load(front_matter)["datasets"] == ["owner/name", "owner/second"]
     assert "(https://huggingface.co/datasets/owner/name)" in body and "license applies" in body
     assert "`ada`" in body and "mallory" not in body
+
+
+@pytest.mark.parametrize(("name", "identifier"), [("Apache-2.0", "apache-2.0"), ("Ours, for <research>", "other")])
+def test_card_names_the_organizers_license(text: Path, tmp_path: Path, name: str, identifier: str) -> None:
+    handle = create_tiny_run(tmp_path / "run", text)
+    write_site_config(handle.path, SiteConfig(about=About(license=name)))
+    spikemesh.export_hf(handle, tmp_path / "out")
+    _, front_matter, body = (tmp_path / "out" / "README.md").read_text().split("---\n", 2)
+    assert yaml.safe_load(front_matter)["license"] == identifier and f"`{name}`" in body
 
 
 def test_export_of_a_file_imports_no_framework(source: Path, tmp_path: Path) -> None:

@@ -7,16 +7,20 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from spikemesh import __version__
-from spikemesh.lm.dataset import RunDataset, read_run_dataset
+from spikemesh.lm.dataset import list_dataset_names
 from spikemesh.models.evaluation import Evaluation
 from spikemesh.models.spiking.model import ModelWeights
 from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.merged_weights import MergedWeights
 from spikemesh.swarm.codec import compute_run_id
+from spikemesh.utils.files.hub import REPO_ID
 from spikemesh.utils.units import format_count
 
 UNSAFE_PUNCTUATION = "`|"
 """The characters that can end a code span or a table cell."""
+
+HUB_LICENSES = ("apache-2.0", "mit", "bsd-3-clause", "gpl-3.0", "cc0-1.0", "cc-by-4.0", "cc-by-sa-4.0", "cc-by-nc-4.0")
+"""The Hub refuses a card whose front matter has an unknown license, so any but these common ones appears as `other`."""
 
 USAGE = """\
 ## Use
@@ -48,16 +52,18 @@ class Measurement(NamedTuple):
     evaluation: Evaluation
 
 
-def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: Measurement | None) -> str:
+def render_card(
+    weights: ModelWeights, run: MergedWeights | None, measurement: Measurement | None, license_name: str = ""
+) -> str:
     """Return the text of `README.md`. `run` is None for a model that comes from a file."""
     title = "spikemesh model" if run is None else _sanitize(run.genesis.name)
     summary = (
         f"A spiking language model with {weights.config.layout.num_parameters:,} trainable parameters, and a "
         f"byte-level BPE tokenizer of {len(weights.config.tokenizer):,} tokens. Exported by spikemesh {__version__}."
     )
-    dataset = RunDataset() if run is None else read_run_dataset(run.genesis)
+    datasets = [] if run is None else list_dataset_names(run.records.roster)
     sections = [
-        "\n".join(["---", *_iter_front_matter(title, dataset, measurement), "---"]),
+        "\n".join(["---", *_iter_front_matter(title, datasets, measurement, license_name), "---"]),
         f"# `{title}`",
         summary,
         USAGE,
@@ -69,7 +75,9 @@ def render_card(weights: ModelWeights, run: MergedWeights | None, measurement: M
     if run is None:
         sections.append("The model was exported from a file, which does not record its run or its data.")
     else:
-        sections += [_describe_data(dataset), _describe_run(run), "## Credits", _describe_workers(run)]
+        sections += [_describe_data(datasets), _describe_run(run), "## Credits", _describe_workers(run)]
+    if license_name:
+        sections += ["## License", f"The run's organizer has chosen this license: `{_sanitize(license_name)}`."]
     return "\n\n".join(sections) + "\n"
 
 
@@ -79,14 +87,19 @@ def _sanitize(name: str) -> str:
     return "".join(chars).strip() or "-"
 
 
-def _iter_front_matter(title: str, dataset: RunDataset, measurement: Measurement | None) -> Iterator[str]:
+def _iter_front_matter(
+    title: str, datasets: list[str], measurement: Measurement | None, license_name: str
+) -> Iterator[str]:
     fields: dict[str, object] = {
         "library_name": "transformers",
         "pipeline_tag": "text-generation",
         "tags": ["spikemesh", "spiking-neural-network"],
     }
-    if dataset.hub_repo:
-        fields["datasets"] = [dataset.hub_repo]
+    if license_name:
+        fields["license"] = license_name.lower() if license_name.lower() in HUB_LICENSES else "other"
+    repos = [repo for repo in map(_get_hub_repo, datasets) if repo]
+    if repos:
+        fields["datasets"] = repos
     if measurement is not None:
         name = _sanitize(measurement.dataset)
         result = {
@@ -114,17 +127,25 @@ def _describe_measurement(measurement: Measurement | None) -> str:
     )
 
 
-def _describe_data(dataset: RunDataset) -> str:
-    """Name the run's dataset. Its name has no local path, and only the hosts of its URLs."""
-    if dataset.source is None:
-        return "The run names no dataset, so each worker brought its own text. The licenses of those texts apply."
-    name = f"`{_sanitize(dataset.name)}`"
-    if dataset.hub_repo:
-        name = f"[`{dataset.hub_repo}`](https://huggingface.co/datasets/{dataset.hub_repo})"
-    return (
-        f"The run trains on {name}, although a worker may bring its own text. The data's license applies, so read it "
-        "before you use or share the model."
-    )
+def _get_hub_repo(dataset: str) -> str:
+    """Return `OWNER/NAME` if the untrusted name of a dataset is `hf:OWNER/NAME`, and otherwise ""."""
+    scheme, _, repo = dataset.partition(":")
+    return repo if scheme == "hf" and REPO_ID.fullmatch(repo) else ""
+
+
+def _describe_data(datasets: list[str]) -> str:
+    """List the datasets. Their names have no local path, and only the hosts of their URLs."""
+    lines = ["The model was trained on this data, although a worker may bring its own text:", ""]
+    for name in datasets:
+        repo = _get_hub_repo(name)
+        if repo:
+            lines.append(f"- [`{repo}`](https://huggingface.co/datasets/{repo})")
+        elif name:
+            lines.append(f"- `{_sanitize(name)}`")
+        else:
+            lines.append("- Unnamed data, because each worker brought its own text")
+    lines += ["", "The data's license applies, so read it before you use or share the model."]
+    return "\n".join(lines)
 
 
 def _describe_run(run: MergedWeights) -> str:
@@ -134,6 +155,11 @@ def _describe_run(run: MergedWeights) -> str:
         f"- Updates: {run.num_updates:,}",
         f"- Tokens: {run.records.num_merged_tokens:,}",
     ]
+    if run.genesis.ancestry:
+        lines += [
+            "",
+            "This run continues earlier ones. The data and the credits include them, and these totals do not.",
+        ]
     return "\n".join(lines)
 
 

@@ -25,6 +25,7 @@ from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import Measurement, render_card
 from spikemesh.models.spiking.inference.check import compute_runtime_nats
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role
+from spikemesh.run.config.site_config import read_site_config
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_file_atomic, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
@@ -113,6 +114,8 @@ def export_hf(
     run = None if model.genesis is None else model.merged
     if find_spec("torch") and find_spec("transformers"):
         _check_exported_code(model.family.shrink())
+    site = None if model.folder is None else read_site_config(model.folder.path)
+    license_name = "" if site is None else site.about.license
     measurement = None
     if data is not None:
         evaluation = evaluate_model(model, data, column, "float", progress)
@@ -122,7 +125,7 @@ def export_hf(
     progress.begin(f"writing {out.name}", 0)
     tensors = _convert_tensors(weights)
     files: dict[str, Data] = {
-        "README.md": render_card(weights, run, measurement).encode(),
+        "README.md": render_card(weights, run, measurement, license_name).encode(),
         "config.json": _encode_json(_build_config(weights.config)),
         "generation_config.json": _encode_json(_build_generation_config(weights.config)),
         "model.safetensors": iter_tensor_file_parts(tensors, {"format": "pt"}),

@@ -59,7 +59,7 @@ def generate(
     ] = SHIPPED_FILE,
     prompt: Annotated[
         str | None,
-        typer.Option(help=f'Text to continue. Default: "{SHIPPED_PROMPT}" for the shipped model, or else "def ".'),
+        typer.Option(help=f'Text to continue. Default: "{SHIPPED_PROMPT}" for the shipped model, or else none.'),
     ] = None,
     prompts: Annotated[
         Path | None,

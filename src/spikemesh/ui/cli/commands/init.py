@@ -56,7 +56,7 @@ def init(
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
-    name: Annotated[str, typer.Option(help="Display name of the run.")] = "spikemesh",
+    name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
     model: Annotated[str | None, FAMILY_OPTION] = None,
     source: Annotated[
         Path | None,
@@ -64,9 +64,9 @@ def init(
             "--from",
             help="Start from a trained model: another run's folder, one of its restore points, a model file, or "
             "`storybook` for the shipped model. The new run keeps the model's architecture and tokenizer. "
-            "A run also passes on its node's dataset and options, and its training "
-            "hyperparameters. A model file gets the hyperparameters of the preset that is closest to its model. "
-            "--data and --preset replace these.",
+            "A run also passes on its name, its credit, whether it is public, its node's options, its current "
+            "dataset and hyperparameters. A model file gets the hyperparameters of the preset that is closest to its "
+            "model. --data and --preset replace these.",
         ),
     ] = None,
     preset: Annotated[
@@ -101,13 +101,13 @@ def init(
     bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
     relay: Annotated[list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: public.")] = None,
     public: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--public",
+            "--public/--private",
             help="Let anybody contribute as a guest. Your node screens their updates, and publishes their sum. "
-            "Without this flag, only people with an invite can contribute.",
+            "A private run needs an invite. Default: private, or the same as the run of --from.",
         ),
-    ] = False,
+    ] = None,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
 ) -> None:
     """Create a new training run.
@@ -144,7 +144,7 @@ def init(
     if folder is None:
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
     with usage_errors("--name"):
-        name = check_run_name(name)
+        name = None if name is None else check_run_name(name)
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.models.new_run import RunRequest, create_requested_run
@@ -245,7 +245,7 @@ def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) 
         print(escape_name(f"workers will stream {dataset.name}, and join with: {command}"))
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")
-    if request.public:
+    if genesis.is_public:
         text = saved.eval_data or f"random parts of {saved.data or dataset.name or 'the standard library'}"
         print(f"the run is public. Your node will screen guests' updates on {escape_name(text)} (see --eval-data)")
         if request.init_from is not None:  # The run does not know the options that once chose its model.
