@@ -27,6 +27,7 @@ from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import render_card
 from spikemesh.notices import Code
 from spikemesh.run.admin.credits import list_credited
+from spikemesh.run.config.site_config import About, SiteConfig, read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec.canonical import encode
@@ -88,14 +89,17 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     ada = contribute(old.path, 1, "ada")
     old.ban(contribute(old.path, 2, "mallory"))
     old.steer(lr=0.003, round_s=30, round_steps=3, tokens=1)
-    code, out, _ = run("init", tmp_path / "second", "--from", old.path)
-    assert code == 0 and "the run is public" in out
+    site = SiteConfig(about=About(organizer="The Story Club", license="MIT"), has_sample=False)
+    write_site_config(old.path, replace(site, path=str(tmp_path / "old-site")))
+    assert run("init", tmp_path / "second", "--from", old.path)[0] == 0
+    page = (tmp_path / "second-site" / "index.html").read_text("utf-8")
+    assert "The Story Club" in page and ada[:16] in page and "mallory" not in page
     contribute(tmp_path / "second", 3, "bob")
     third = spikemesh.create(tmp_path / "third", init_from=tmp_path / "second")
     contribute(third.path, 4, "cy")
 
     genesis = RunFolder(third.path).read_genesis()
-    assert genesis.is_public and genesis.name == "Open stories"
+    assert genesis.is_public and genesis.name == "Open stories" and read_site_config(third.path) == site
     assert (genesis.train["learning_rate"], genesis.round_s, genesis.train["inner_steps"]) == (0.003, 30, 3)
     assert genesis.budget_tokens == RunFolder(old.path).read_genesis().budget_tokens
     assert read_credit(third.path) == {"ada": 100, "bob": 100, "cy": 100}
@@ -106,7 +110,7 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     options = ("--private", "--name", "Closed", "--set", "train.learning_rate=0.001")
     assert run("init", tmp_path / "closed", "--from", old.path, *options)[0] == 0
     genesis = RunFolder(tmp_path / "closed").read_genesis()
-    assert not genesis.is_public and genesis.round_s is None
+    assert not genesis.is_public and genesis.round_s is None and read_site_config(tmp_path / "closed") is None
     assert genesis.name == "Closed" and genesis.train["learning_rate"] == 0.001
 
 
@@ -145,12 +149,12 @@ def test_a_restore_point_passes_on_its_own_credit_and_the_newest_decisions(
 @pytest.mark.long
 @pytest.mark.parametrize("starts_locally", [False, True])
 def test_the_current_dataset_is_kept_with_the_first_validation_set(
-    plain_server: str, tmp_path: Path, text: Path, starts_locally: bool
+    plain_server: str, tmp_path: Path, text: Path, run: Run, starts_locally: bool
 ) -> None:
     first = text if starts_locally else f"{plain_server}/0.jsonl"
     second = f"{plain_server}/1.jsonl".replace("127.0.0.1", "localhost")
     old = RunFolder(create_tiny_run(tmp_path / "old", text, data=first).path)
-    spikemesh.open(old.path).steer(data=second)
+    assert run("admin", "steer", old.path, "--data", second, "--yes")[0] == 0
     new = RunFolder(spikemesh.create(tmp_path / "new", init_from=old.path).path)
 
     roster = read_records(old.path).roster

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from spikemesh.errors import ModerationError, StoreError
@@ -54,7 +55,7 @@ class EarlierRun:
         # A point may have only weights, and damage to the node may be why it is needed. Each stands in for the other.
         genesis = folder.read_genesis()
         oldest_first = []
-        for read in (lambda: read_point_records(source, genesis), lambda: read_records(folder.path)):
+        for read in (partial(read_point_records, source, genesis), partial(read_records, folder.path)):
             with contextlib.suppress(ModerationError, StoreError):
                 records = read()
                 list_credited(records)  # The history is read only now.

@@ -38,6 +38,7 @@ from spikemesh.models.inheritance import PretrainedModel, inherit_options, load_
 from spikemesh.models.loading import find_source_run
 from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
+from spikemesh.run.config.site_config import read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -135,6 +136,7 @@ def create_requested_run(
         return None
     earlier = None if old_folder is None else EarlierRun.read(source, on_notice)
     ancestry = None if earlier is None else earlier.make_ancestry()
+    site = read_site_config(old_folder.path) if public and old_folder is not None else None
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
     column = str(options.get("column", DEFAULT_COLUMN))
@@ -161,6 +163,8 @@ def create_requested_run(
         public=public,
         progress=progress,
     )
+    if site is not None:
+        write_site_config(folder.path, site.for_next_run())
     return Inheritance(options, model.preset)
 
 

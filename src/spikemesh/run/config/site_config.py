@@ -69,6 +69,10 @@ class SiteConfig(msgspec.Struct, frozen=True, kw_only=True):
     systems: tuple[str, ...] = ()
     """What the site's installer has wheels for: Windows-AMD64, Linux-x86_64, Linux-aarch64 or Darwin-arm64."""
 
+    def for_next_run(self) -> SiteConfig:
+        """Return what a run that continues this one keeps. Its site and its model are elsewhere."""
+        return SiteConfig(about=msgspec.structs.replace(self.about, model_url=""), has_sample=self.has_sample)
+
 
 def read_site_config(folder: Path) -> SiteConfig | None:
     """Return the options of the site of the node in `folder`, or None if it has no site."""
