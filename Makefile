@@ -12,7 +12,7 @@ NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh
 MYPY_SYSTEM := $(BIN)/mypy src/spikemesh/utils/system --follow-imports skip --no-warn-return-any --cache-dir build/mypy
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo installer wheel docs docs-serve test test-long test-thorough test-busy test-avx512 check bench results fuzz soak clean
+.PHONY: install develop demo release wheel docs docs-serve test test-long test-thorough test-busy test-avx512 check bench results fuzz soak clean
 
 install: $(VENV)/installed
 
@@ -54,10 +54,9 @@ else
 	cp build/wheel/*.whl dist
 endif
 
-# Builds build/installer from the wheels in dist/, for you to serve at URL, and prints the volunteers' commands.
-# ARGS='--package FOLDER' includes your own model family, and ARGS='--extra hf' the library transformers.
-installer: install
-	$(BIN)/python installer/build.py '$(URL)' $(ARGS)
+# Turns the wheels in dist/ into a release, for `spikemesh init --public --wheels dist`.
+release: install
+	$(BIN)/python installer/build.py dist
 
 # Builds the documentation site in build/site. Broken links and other warnings are errors.
 docs: develop

@@ -1,38 +1,27 @@
-"""Build the static folder from which volunteers install spikemesh, and print their commands.
+"""Turn a folder of wheels into a release, from which users install and organizers make their sites.
 
-The folder has a wheel and a copy of uv for each system, the pinned versions of all other packages, and the scripts.
-It may also have the wheels of the organizer's own model.
-In `install.sh` and `install.cmd`, this fills in the words between @ signs.
+This adds an archive for each system, the index with their hashes, and the installer's scripts.
 """
 
 from __future__ import annotations
 
 import argparse
-import hashlib
 import re
-import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
-import tomllib
 import zipfile
-from collections.abc import Sequence
-from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
-
-from spikemesh.lm.registry import ENTRY_POINT_GROUP
+from spikemesh.ui.site.installer import pack_archive, write_installer
+from spikemesh.ui.site.release import Build, Index, Release
 from spikemesh.utils.system import install
 
-ROOT = Path(__file__).resolve().parent.parent
-CONSTRAINTS = ROOT / "constraints.txt"
+CONSTRAINTS = Path(__file__).resolve().parent.parent / "constraints.txt"
+PINS = dict(re.findall(r"^([\w.-]+)==(\S+)$", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE))
 WHEEL_NAME = re.compile(r"spikemesh-(?P<version>[^-]+)-cp3(?P<minor>\d+)-\w+-(?P<platform>[\w.]+)\.whl")
-PURE_WHEEL_NAME = re.compile(r"[\w.+-]+-(py2\.)?py3-none-any\.whl", re.ASCII)
-EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
+UV_FILES = ("uv", "uv.exe", "LICENSE-APACHE", "LICENSE-MIT")
 
 
 class System(NamedTuple):
@@ -53,12 +42,8 @@ SYSTEMS = (
 
 class Wheel(NamedTuple):
     path: Path
-    python: str = ""
-
-    @property
-    def link(self) -> str:
-        """The wheel's name with its hash, so that uv refuses an older copy that a web host has cached."""
-        return f"{self.path.name}#sha256={hashlib.sha256(self.path.read_bytes()).hexdigest()}"
+    version: str
+    python: str
 
 
 def choose_wheels(folder: Path) -> dict[System, Wheel]:
@@ -77,144 +62,55 @@ def choose_wheels(folder: Path) -> dict[System, Wheel]:
         candidates = [match for match in matches if re.fullmatch(system.wheel_platform, match["platform"])]
         if candidates:
             newest = max(candidates, key=lambda match: int(match["minor"]))
-            wheels[system] = Wheel(folder / newest.string, python=f"3.{newest['minor']}")
+            wheels[system] = Wheel(folder / newest.string, newest["version"], python=f"3.{newest['minor']}")
     if not wheels:
         raise ValueError(f"{folder} has no wheel of spikemesh. Run `make wheel` and `make wheel-windows` first.")
     return wheels
 
 
-def pack_uv(system: System, archive: Path) -> None:
-    """Repack uv and its licenses from their wheel on PyPI. Every system has `tar`, but not every one has `unzip`."""
+def download_uv(system: System) -> dict[str, bytes]:
+    """Return uv and its licenses, from their wheel on PyPI."""
     with tempfile.TemporaryDirectory() as folder:
         options = ["--quiet", "--only-binary", ":all:", "--platform", system.uv_platform, "--dest", folder]
         subprocess.run([sys.executable, "-m", "pip", "download", *options, "-c", CONSTRAINTS, "uv"], check=True)
         (path,) = Path(folder).iterdir()
-        with zipfile.ZipFile(path) as wheel, tarfile.open(archive, "w:gz", compresslevel=1) as output:
-            for member in wheel.infolist():
-                name = Path(member.filename).name
-                if name in ("uv", "uv.exe", "LICENSE-APACHE", "LICENSE-MIT") and not member.is_dir():
-                    entry = tarfile.TarInfo(name)
-                    entry.size = member.file_size
-                    entry.mode = 0o755
-                    output.addfile(entry, wheel.open(member))
+        with zipfile.ZipFile(path) as wheel:
+            names = [name for name in wheel.namelist() if name.rpartition("/")[2] in UV_FILES]
+            return {Path(name).name: wheel.read(name) for name in names}
 
 
-def build_packages(sources: Sequence[Path], folder: Path) -> list[Path]:
-    """Put a wheel of each of the organizer's packages into the empty `folder`. Raise `ValueError` if one is unfit."""
-    for source in sources:
-        # pip would look up a relative path such as my_model on PyPI.
-        options = ["--quiet", "--no-deps", "--wheel-dir", folder, source.absolute()]
-        if subprocess.run([sys.executable, "-m", "pip", "wheel", *options]).returncode != 0:
-            raise ValueError(f"pip cannot build {source}. Pass a folder with a pyproject.toml, or a wheel.")
-    paths = sorted(folder.iterdir())
-    for path in paths:
-        if not PURE_WHEEL_NAME.fullmatch(path.name):
-            raise ValueError(f"{path.name} would not run on every system. A package must be pure Python.")
-    return paths
-
-
-def pin_dependencies(paths: Sequence[Path]) -> list[str]:
-    """Return the lines that `constraints.txt` lacks for these wheels, with the versions that are installed here.
-
-    The run's reference losses were computed with those versions.
-
-    Raises:
-        ValueError: The wheels have no model family, or volunteers could not get one of their dependencies.
-    """
-    packages = {canonicalize_name(package.name): package for package in metadata.distributions(path=[*map(str, paths)])}
-    if packages and not any(package.entry_points.select(group=ENTRY_POINT_GROUP) for package in packages.values()):
-        raise ValueError(f"no package has an entry point in the group {ENTRY_POINT_GROUP}.")
-    lines = re.findall(r"^([\w.-]+)==(\S+)$", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE)
-    tested = {canonicalize_name(name): version for name, version in lines}
-
-    pins = {}
-    requirements = [Requirement(name) for name in packages]
-    for requirement in requirements:  # The list grows by the dependencies of each.
-        name = canonicalize_name(requirement.name)
-        if name in tested and not requirement.specifier.contains(tested[name]):
-            raise ValueError(f"the model needs {requirement}, but constraints.txt has version {tested[name]}.")
-        # The dependencies of these are pinned already, except those of torch, which differ between its builds.
-        if name == "spikemesh" or (name in tested and not requirement.extras):
-            continue
-        package = packages.get(name) or find_installed(requirement)
-        if name not in packages and name not in tested:
-            pins[name] = package.version.partition("+")[0]  # PyPI has no builds such as +cpu.
-        for dependency in map(Requirement, package.requires or []):
-            marker = dependency.marker
-            is_needed = marker is None or any(marker.evaluate({"extra": extra}) for extra in ("", *requirement.extras))
-            if is_needed and dependency not in requirements:
-                requirements.append(dependency)
-    return [f"{name}=={version}" for name, version in sorted(pins.items())]
-
-
-def find_installed(requirement: Requirement) -> metadata.Distribution:
-    """Return the installed package that meets a requirement. Raise `ValueError` unless it has come from an index."""
-    package = next(iter(metadata.distributions(name=requirement.name)), None)
-    if package is None or not requirement.specifier.contains(package.version, prereleases=True):
-        raise ValueError(f"the model needs {requirement}. Install that here first, so that its version can be pinned.")
-    if package.read_text("direct_url.json"):  # On PyPI, its name may be a stranger's.
-        raise ValueError(f"the model needs {requirement.name}, which is not from PyPI. Include it too (--package).")
-    return package
-
-
-def write_scripts(
-    url: str, wheels: dict[System, Wheel], output: Path, additions: Sequence[str] = (), pins: Sequence[str] = ()
-) -> None:
-    """Write the scripts and the constraints. `additions` are the extras and further wheels that everybody gets."""
-    posix_cases = []
-    windows_cases = []
+def build_release(folder: Path) -> Release:
+    """Pack the wheels in `folder`. Raise `ValueError` as `choose_wheels` does."""
+    wheels = choose_wheels(folder)
+    (version,) = {wheel.version for wheel in wheels.values()}
+    builds = {}
+    all_parts = {}
     for system, wheel in wheels.items():
-        if system.name.startswith("Windows"):
-            windows_cases.append(f'if "%system%"=="{system.name}" set "python={wheel.python}"')
-            windows_cases.append(f'if "%system%"=="{system.name}" set "wheel={wheel.link}"')
-        else:
-            posix_cases.append(f"    {system.name}) python={wheel.python} wheel='{wheel.link}' ;;")
-    for name, cases, newline in (("install.sh", posix_cases, "\n"), ("install.cmd", windows_cases, "\r\n")):
-        text = (ROOT / "installer" / name).read_text(encoding="ascii")
-        text = text.replace("@URL@", url.rstrip("/"))
-        text = text.replace("@CASES@", "\n".join(cases))
-        text = text.replace("@ADDITIONS@", " ".join(f'"{addition}"' for addition in additions))
-        text = text.replace("@SYSTEMS@", ", ".join(system.name for system in wheels))
-        (output / name).write_text(text, encoding="ascii", newline=newline)
-    shutil.copy(install.__file__, output)
-    constraints = CONSTRAINTS.read_text(encoding="utf-8") + "".join(f"{pin}\n" for pin in pins)
-    (output / CONSTRAINTS.name).write_text(constraints, encoding="utf-8")
+        files = download_uv(system)
+        files[wheel.path.name] = wheel.path.read_bytes()
+        files["install.py"] = Path(install.__file__).read_bytes()
+        archive, parts = pack_archive(files)
+        builds[system.name] = Build(archive, wheel.path.name, wheel.python)
+        all_parts.update(parts)
+    return Release(Index(version, builds, PINS), all_parts)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("url", metavar="URL", help="where you will serve the folder")
-    parser.add_argument("--wheels", type=Path, default=Path("dist"), help="default: %(default)s")
-    parser.add_argument("--output", type=Path, default=Path("build/installer"), help="default: %(default)s")
-    parser.add_argument("--package", type=Path, action="append", default=[], help="folder or wheel of your own model")
-    parser.add_argument("--extra", choices=EXTRAS, action="append", default=[], help="hf for a Hugging Face model")
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--url", help="where the files will be served, to print the commands that install from there")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            commands = install.format_install_commands(arguments.url)
-            wheels = choose_wheels(arguments.wheels)
-            packages = build_packages(arguments.package, Path(folder))
-            pins = pin_dependencies(packages)
-        except ValueError as error:
-            parser.error(str(error))
+    try:
+        commands = install.format_install_commands(arguments.url) if arguments.url else {}
+        release = build_release(arguments.folder)
+    except ValueError as error:
+        parser.error(str(error))
+    write_installer(arguments.folder, release)
 
-        arguments.output.mkdir(parents=True, exist_ok=True)
-        links = [Wheel(path).link for path in packages]
-        for path in packages:
-            print(f"All systems: {path.name}", flush=True)
-            shutil.copy(path, arguments.output)
-    for system, wheel in wheels.items():
-        print(f"{system.name}: {wheel.path}", flush=True)
-        shutil.copy(wheel.path, arguments.output)
-        pack_uv(system, arguments.output / f"uv-{system.name}.tar.gz")
-    write_scripts(arguments.url, wheels, arguments.output, [*arguments.extra, *links], pins)
-
-    if missing := [system.name for system in SYSTEMS if system not in wheels]:
-        print(f"There is no wheel for {', '.join(missing)}. The scripts tell such volunteers so.")
-    print(f"\nUpload the files in {arguments.output} to {arguments.url}. Volunteers run your code with:\n")
+    # The workflow uses this output as the release's notes, so it is Markdown.
+    print(f"This release has wheels for {', '.join(release.index.builds)}.")
     for name, command in commands.items():
-        print(f"  {name:8} {command}")
-    print("\nand then: spikemesh join TICKET")
+        print(f"\nTo install on {name}:\n\n    {command}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# Builds and tests wheels, and keeps them as artifacts of the run. It publishes nothing.
+# Builds and tests wheels. For a tag, it attaches them and the installer to a draft release, which a person publishes.
 # The configuration of cibuildwheel is in pyproject.toml.
 #
 # This workflow has never run. It passes actionlint, and .ci/smoke runs the same test script on x86-64 Linux.
@@ -80,3 +80,32 @@ jobs:
         shell: bash
         run: python -m pip install --only-binary ':all:' --constraint constraints.txt "$(echo dist/*.whl)[all]"
       - run: python .ci/check_wheel.py --train
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: [wheels, test-windows]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - uses: actions/download-artifact@v6
+        with:
+          pattern: wheels-*
+          merge-multiple: true
+          path: dist
+      - name: Add the installer
+        run: |
+          python -m pip install --only-binary ':all:' --constraint constraints.txt "$(echo dist/*-abi3-*_x86_64.whl)[node]"
+          url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+          python installer/build.py dist --url "$url" >notes.md
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes-file notes.md
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}

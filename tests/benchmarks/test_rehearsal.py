@@ -10,11 +10,10 @@ from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
 @pytest.mark.parametrize(
     "line",
     [
-        "make wheel wheel-windows",
         "spikemesh join",
         "spikemesh join TICKET --allow-private-addresses",
         "spikemesh admin ban runs/open 3fa85c01d2 --yes",
-        "spikemesh join runs/a --installer https://a.org --page a.html --bind 0.0.0.0:1 --no-train",
+        "spikemesh join runs/a --bind 0.0.0.0:1",
     ],
 )
 def test_command_of_a_guide_may_have_other_values(line: str) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import ssl
+import subprocess
 import threading
 import tomllib
 import zipfile
@@ -15,10 +17,13 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from installer.build import PINS
+from spikemesh import __version__
+from spikemesh.ui.site.installer import pack_archive, write_installer
+from spikemesh.ui.site.release import Build, Index, Release
 from spikemesh.utils.system.install import CUDA_BUILDS, TORCH_VERSION
 
 ROOT = Path(__file__).parents[2]
-PINS = dict(re.findall(r"^([\w-]+)==(\S+)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
 
 
 @dataclass
@@ -26,6 +31,8 @@ class Host:
     folder: Path
     url: str = ""
     requests: list[str] = field(default_factory=list)
+    redirects: dict[str, str] = field(default_factory=dict)
+    """The URL of the host to which a request is sent on, by the end of its path."""
 
     @property
     def variables(self) -> dict[str, str]:
@@ -65,7 +72,8 @@ class Host:
 
 
 @contextmanager
-def serve(folder: Path, port: int = 0) -> Iterator[Host]:
+def serve(folder: Path, port: int = 0, certificate: Path | None = None) -> Iterator[Host]:
+    """Serve a folder, over HTTPS if there is a result of `write_certificate`."""
     host = Host(folder)
     folder.mkdir(exist_ok=True)
 
@@ -74,16 +82,56 @@ def serve(folder: Path, port: int = 0) -> Iterator[Host]:
             with suppress(ConnectionError):  # uv hangs up once it has read a wheel's metadata.
                 super().handle()
 
+        def do_GET(self) -> None:
+            target = next((url for end, url in host.redirects.items() if self.path.endswith(end)), None)
+            if target is None:
+                super().do_GET()
+                return
+            self.send_response(302)
+            self.send_header("Location", target + self.path)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
         def log_message(self, *_: object) -> None:
             host.requests.append(self.path)
 
     with ThreadingHTTPServer(("127.0.0.1", port), partial(Handler, directory=folder)) as server:
         host.url = f"http://127.0.0.1:{server.server_port}"
+        if certificate is not None:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(certificate, certificate.with_suffix(".key"))
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+            host.url = host.url.replace("http:", "https:")
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         try:
             yield host
         finally:
             server.shutdown()
+
+
+def write_certificate(folder: Path) -> Path:
+    """Write a certificate for 127.0.0.1, with its key beside it."""
+    path = folder / "host.pem"
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", path.with_suffix(".key")]
+    subject = ["-subj", "/CN=127.0.0.1", "-addext", "subjectAltName=IP:127.0.0.1"]
+    subprocess.run(["openssl", "req", "-x509", *key, *subject, "-out", path], check=True, capture_output=True)
+    return path
+
+
+def write_stand_in_release(folder: Path, system: str = "Linux-x86_64", wheel: bytes = b"") -> Path:
+    """Write a release whose uv only says that it has been started."""
+    archive, parts = pack_archive({"uv": b"#!/bin/sh\necho uv has started\n", "spikemesh.whl": wheel})
+    index = Index(__version__, {system: Build(archive, "spikemesh.whl", python="3.12")}, PINS)
+    folder.mkdir(parents=True, exist_ok=True)
+    write_installer(folder, Release(index, parts))
+    return folder
+
+
+def write_model_wheel(folder: Path, *requirements: str) -> Path:
+    path = write_wheel(folder, "mine", "1.0", metadata=[f"Requires-Dist: {line}" for line in requirements])
+    with zipfile.ZipFile(path, "a") as wheel:
+        wheel.writestr("mine-1.0.dist-info/entry_points.txt", "[spikemesh.families]\nmine = mine:Mine\n")
+    return path
 
 
 def write_wheel(

@@ -3,10 +3,11 @@
     python -m tests.installer.new_user WHEEL FOLDER
 
 This is for Linux on x86-64, and `.ci/smoke` runs it. The user has neither Python nor a compiler, and a home folder with
-a space and non-ASCII letters. All of the user's downloads come from loopback. The organizer uses the spikemesh that
-runs this script, and pip must find torch for the CPU. `tests/windows` does the same under Wine.
+a space and non-ASCII letters. All of the user's downloads come from loopback, and pip must find torch for the CPU.
+`tests/windows` does the same under Wine.
 
-The installer includes `examples/spiking_transformer`, which three guests then train in a public run.
+The user then organizes a public run of `examples/spiking_transformer`. Three guests train it, with the installer and
+the link of its site.
 """
 
 from __future__ import annotations
@@ -35,23 +36,28 @@ from tests.installer.host import ROOT, Host, serve
 
 EXAMPLE = ROOT / "examples" / "spiking_transformer"
 NUM_GUESTS = 3
-PROGRAMS = "sh", "curl", "uname", "mkdir", "tar", "gzip"
+PROGRAMS = "sh", "curl", "uname", "mkdir", "sha256sum", "tar", "gzip"
 JOIN_OPTIONS = "--bind 127.0.0.1:0"
 """The only option that a real user would not pass."""
 
 
-def publish(host: Host, wheel: Path, *arguments: str | Path) -> str:
-    """Build the organizer's folder for one wheel, and return its URL."""
-    url = f"{host.url}/organizer"
-    with tempfile.TemporaryDirectory() as wheels:
-        shutil.copy(wheel, wheels)
-        options = ["--wheels", wheels, "--output", host.folder / "organizer", *arguments]
-        subprocess.run([sys.executable, ROOT / "installer/build.py", url, *options], check=True)
-    return url
+def link_programs(folder: Path) -> None:
+    """Give the user only the programs that the installer needs."""
+    for name in PROGRAMS:
+        (folder / name).symlink_to(shutil.which(name))
+
+
+def publish(host: Host, wheel: Path) -> str:
+    """Build a release of one wheel, and return its URL."""
+    folder = host.folder / "release"
+    folder.mkdir(exist_ok=True)
+    shutil.copy(wheel, folder)
+    subprocess.run([sys.executable, ROOT / "installer/build.py", folder], check=True)
+    return f"{host.url}/release"
 
 
 def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pip_platforms: list[str]) -> None:
-    """Put the pinned dependencies of `wheel` on the host. uv lists them, because pip cannot for another system."""
+    """Put the pinned dependencies of `wheel` and the example on the host. Only uv can list another system's."""
     with tempfile.TemporaryDirectory() as folder:
         constraints = ["--constraint", ROOT / "constraints.txt"]
         download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", folder, *constraints]
@@ -59,7 +65,7 @@ def copy_dependencies(host: Host, wheel: Path, python: str, uv_platform: str, pi
         subprocess.run([*download, "torch"], check=True)
         resolve = [find_uv_bin(), "pip", "compile", "-", "--quiet", "--no-header", "--no-annotate", *constraints]
         resolve += ["--python-version", python, "--python-platform", uv_platform, "--find-links", folder]
-        packages = [f"{wheel.absolute()}[all]", *map(str, host.folder.glob("organizer/*-none-any.whl"))]
+        packages = [f"{wheel.absolute()}[all]", "snntorch", "flit_core<4"]
         lines = subprocess.check_output(resolve, input="\n".join(packages), text=True).splitlines()
         pins = [line for line in lines if "==" in line and not line.startswith("torch==")]
         assert not any(pin.startswith("triton==") for pin in pins), "pip has found torch for CUDA instead of the CPU"
@@ -81,10 +87,15 @@ def offer_linux_downloads(host: Host, wheel: Path, python: str) -> None:
 
 
 @contextmanager
-def run_organizer(path: Path, options: Sequence[str | Path] = ("--preset", "tiny")) -> Iterator[RunFolder]:
-    """Create a run, and keep its founder running. It does not train, so every update is the new user's."""
-    program = [sys.executable, "-m", "spikemesh"]
-    variables = os.environ | {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_ADMIN_KEYS": f"{path}-keys"}
+def run_organizer(
+    path: Path, options: Sequence[str | Path] = ("--preset", "tiny"), user: dict[str, str] | None = None
+) -> Iterator[RunFolder]:
+    """Create a run, and keep its founder running. It does not train, so every update is somebody else's.
+
+    With the variables of a `user`, this runs that user's installation instead of this script's.
+    """
+    program = [sys.executable, "-m", "spikemesh"] if user is None else [f"{user['HOME']}/.local/bin/spikemesh"]
+    variables = (user or os.environ) | {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_ADMIN_KEYS": f"{path}-keys"}
     variables["SPIKEMESH_FAMILIES"] = f"{path}-families"
     subprocess.run([*program, "init", path, *options], env=variables, check=True)
     command = [*program, "join", path, "--no-train", "--exit-on-eof", "--quiet", *JOIN_OPTIONS.split()]
@@ -116,12 +127,24 @@ def open_terminal(typed: str, variables: dict[str, str]) -> Iterator[subprocess.
         terminal.wait(HANG_S)
 
 
-def train_example(work: Path, variables: dict[str, str]) -> None:
-    """Let guests train the example. They share the user's installation, but each has an empty home folder."""
+def train_example(work: Path, host: Host, variables: dict[str, str]) -> None:
+    """Let guests train the example. They share one installation from the site, but each has an empty home folder."""
+    program = Path(variables["HOME"], ".local/share/spikemesh/program")
+    add_dependency = ["./uv", "pip", "install", "--python", "environment", "-c", "constraints.txt", "snntorch"]
+    subprocess.run(add_dependency, cwd=program, env=variables, check=True)
+    site = host.folder / "site"
     options = ["--public", "--model", EXAMPLE / "spiking_transformer.py", "--tokens", "1B", "--set", "outer.round_s=10"]
-    variables = variables | {"PATH": f"{variables['HOME']}/.local/bin", "OMP_NUM_THREADS": "1"}
-    with run_organizer(work / "public", options) as organizer, ExitStack() as stack:
-        typed = f"spikemesh join {get_public_ticket(organizer)} {JOIN_OPTIONS}"
+    options += ["--package", EXAMPLE, "--site", site]
+    with run_organizer(work / "public", options, variables) as organizer, ExitStack() as stack:
+        # Without relays, the site's ticket needs the address that the node has just got.
+        wait_until(lambda: (site / "ticket.txt").read_text().strip() == get_public_ticket(organizer), lambda: site)
+        volunteer = work / "volunteer"
+        volunteer.mkdir()
+        variables = variables | {"HOME": str(volunteer)}
+        with open_terminal(format_install_commands(f"{host.url}/site/install")["Linux"], variables) as terminal:
+            assert terminal.wait() == 0
+        variables["PATH"] = f"{volunteer}/.local/bin"
+        typed = f"spikemesh join {host.url}/site/ {JOIN_OPTIONS}"
         terminals = []
         for index in range(NUM_GUESTS):
             home = work / f"guest-{index}"
@@ -163,23 +186,24 @@ def main(wheel: Path, work: Path) -> None:
     programs = work / "bin"
     home.mkdir(parents=True)
     programs.mkdir()
-    for name in PROGRAMS:
-        (programs / name).symlink_to(shutil.which(name))
+    link_programs(programs)
 
-    with serve(work / "host") as host, run_organizer(work / "run") as organizer:
-        url = publish(host, wheel, "--package", EXAMPLE)
-        (python,) = (chosen.python for chosen in choose_wheels(host.folder / "organizer").values())
+    with serve(work / "host") as host:
+        url = publish(host, wheel)
+        (python,) = (chosen.python for chosen in choose_wheels(host.folder / "release").values())
         offer_linux_downloads(host, wheel, python)
 
-        ticket = organizer.ticket_path.read_text().strip()
-        typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"
         variables = {"HOME": str(home), "PATH": str(programs), "SHELL": "/bin/bash", "LANG": "C.UTF-8"}
-        variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", **host.variables}
-        with open_terminal(typed, variables) as terminal:
-            wait_for_update(organizer, terminal)
+        variables |= {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", "OMP_NUM_THREADS": "1"}
+        variables |= host.variables
+        with run_organizer(work / "run") as organizer:
+            ticket = organizer.ticket_path.read_text().strip()
+            typed = f"{format_install_commands(url)['Linux']}\nspikemesh join {ticket} {JOIN_OPTIONS}"
+            with open_terminal(typed, variables) as terminal:
+                wait_for_update(organizer, terminal)
+        print("The two commands have led to a merged update.")  # noqa: T201
+        train_example(work, host, variables)
     assert not [path for path in host.requests if path.startswith(("/pypi/spikemesh", "/pypi/spiking"))]
-    print("The two commands have led to a merged update.")  # noqa: T201
-    train_example(work, variables)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The organizer's folder, its first script, and the choice of torch."""
+"""A release's wheels, its first script, the pins of a model, and the choice of torch."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from installer.build import choose_wheels, pin_dependencies, write_scripts
+from installer.build import choose_wheels
+from spikemesh.ui.site.packages import pin_dependencies
 from spikemesh.utils.system import install
-from tests.installer.host import PINS, write_wheel
+from tests.installer.host import PINS, write_model_wheel, write_stand_in_release, write_wheel
 
 URL = "https://example.org/run"
 
@@ -25,7 +26,7 @@ def run_script(text: str, home: Path) -> subprocess.CompletedProcess[str]:
     """Pipe a script into a shell that has no programs but a `uname` for Linux, and a `mkdir` that says so and fails."""
     functions = 'uname() { [ "$1" = -s ] && echo Linux || echo x86_64; }; mkdir() { echo started; false; }\n'
     variables = {"HOME": str(home), "PATH": str(home)}
-    return subprocess.run("/bin/sh", input=functions + text, env=variables, capture_output=True, text=True)
+    return subprocess.run(["/bin/sh", "-s", URL], input=functions + text, env=variables, capture_output=True, text=True)
 
 
 def test_each_system_gets_its_wheel_for_the_newest_python(tmp_path: Path) -> None:
@@ -52,29 +53,17 @@ def test_unsafe_url_is_refused(url: str) -> None:
 
 
 def test_script_says_that_a_system_has_no_wheel(tmp_path: Path) -> None:
-    write_scripts(URL, choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-win_amd64")), tmp_path)
-    result = run_script((tmp_path / "install.sh").read_text(), tmp_path)
+    write_stand_in_release(tmp_path, "Windows-AMD64")
+    result = run_script((tmp_path / "install.sh.txt").read_text(), tmp_path)
     assert result.returncode == 1 and "no wheel for your system (Linux-x86_64), only for: Windows" in result.stderr
-
-
-def write_model_wheel(folder: Path, *requirements: str) -> Path:
-    path = write_wheel(folder, "mine", "1.0", metadata=[f"Requires-Dist: {line}" for line in requirements])
-    with zipfile.ZipFile(path, "a") as wheel:
-        wheel.writestr("mine-1.0.dist-info/entry_points.txt", "[spikemesh.families]\nmine = mine:Mine\n")
-    return path
 
 
 def test_dependencies_of_a_model_are_pinned_as_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     optional = ["Requires-Dist: axons; extra == 'fast'", "Requires-Dist: absent; extra == 'docs'"]
     monkeypatch.syspath_prepend(write_wheel(tmp_path, "neurons", "1.5", metadata=optional))
     monkeypatch.syspath_prepend(write_wheel(tmp_path, "axons", "2.0+cpu", metadata=["Requires-Dist: neurons[fast]"]))
-    pins = pin_dependencies([write_model_wheel(tmp_path, "Neurons[fast]>=1", "torch", "spikemesh[all]")])
-    assert pins == ["axons==2.0", "neurons==1.5"]
-
-    write_scripts(URL, {}, tmp_path, ["hf", "mine.whl#sha256=0"], pins)
-    assert (tmp_path / "constraints.txt").read_text().splitlines()[-2:] == pins
-    for name in ("install.sh", "install.cmd"):
-        assert ' "hf" "mine.whl#sha256=0" ' in (tmp_path / name).read_text()
+    pins = pin_dependencies([write_model_wheel(tmp_path, "Neurons[fast]>=1", "torch", "spikemesh[all]")], PINS)
+    assert pins == {"axons": "2.0", "neurons": "1.5"}
 
 
 @pytest.mark.parametrize(
@@ -87,17 +76,17 @@ def test_dependency_that_volunteers_cannot_get_is_refused(
         wheel.writestr("private-1.0.dist-info/direct_url.json", "{}")
     monkeypatch.syspath_prepend(wheel.filename)
     with pytest.raises(ValueError, match=message):
-        pin_dependencies([write_model_wheel(tmp_path, requirement)])
+        pin_dependencies([write_model_wheel(tmp_path, requirement)], PINS)
 
 
 def test_package_without_a_family_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="entry point"):
-        pin_dependencies([write_wheel(tmp_path, "mine", "1.0")])
+        pin_dependencies([write_wheel(tmp_path, "mine", "1.0")], PINS)
 
 
 def test_incomplete_script_does_nothing(tmp_path: Path) -> None:
-    write_scripts(URL, choose_wheels(touch_wheels(tmp_path, "2.0-cp312-abi3-linux_x86_64")), tmp_path)
-    text = (tmp_path / "install.sh").read_text().rstrip()
+    write_stand_in_release(tmp_path)
+    text = (tmp_path / "install.sh.txt").read_text().rstrip()
     assert "started" in run_script(text, tmp_path).stdout
     for length in (*range(0, len(text), 100), *range(len(text) - 15, len(text))):
         assert run_script(text[:length], tmp_path).stdout == ""

@@ -1,9 +1,8 @@
-"""The installer's second stage runs with the real uv and empty packages. `new_user.py` tests the whole installation."""
+"""The posted command runs with the real curl and uv, and empty packages. `new_user.py` tests the real packages."""
 
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,13 +12,30 @@ from pathlib import Path
 import pytest
 from uv import find_uv_bin
 
-from installer.build import Wheel
 from spikemesh.errors import advise_extras, read_install_command
+from spikemesh.ui.site.installer import pack_archive, write_installer
+from spikemesh.ui.site.packages import NO_PACKAGES, Packages
+from spikemesh.ui.site.release import Build, Index, Release, find_installed_origin
 from spikemesh.utils.system import install
 from tests.hang import HANG_S
-from tests.installer.host import PINS, ROOT, Host, serve, write_stand_in_spikemesh, write_wheel
+from tests.installer.host import (
+    PINS,
+    Host,
+    serve,
+    write_certificate,
+    write_stand_in_release,
+    write_stand_in_spikemesh,
+    write_wheel,
+)
+from tests.installer.new_user import link_programs
 
 pytestmark = pytest.mark.long
+
+UV = f"""#!/bin/sh
+if [ "$1" = run ]; then shift 5; unset UV_MANAGED_PYTHON; exec '{sys.executable}' "$@"; fi
+exec '{find_uv_bin()}' "$@"
+"""
+"""The real uv, except that it uses this Python instead of downloading one."""
 
 
 @dataclass
@@ -27,13 +43,13 @@ class Volunteer:
     host: Host
     home: Path
 
-    def install(self, link: str, *extras: str, card: str = "") -> subprocess.CompletedProcess[str]:
-        """Run `install.py` as `install.sh` does. `card` is the output of `nvidia-smi`."""
+    def install(self, url: str, extras: str = "", card: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+        """Type the install command. `card` is the output of `nvidia-smi`."""
         smi = self.home / "nvidia-smi"
         smi.write_text(f"#!/bin/sh\necho '{card}'\n")
         smi.chmod(0o755)
-        variables = {"HOME": str(self.home), "PATH": str(self.home), "SHELL": "/bin/bash", **self.host.variables}
-        command = [sys.executable, self.home / "install.py", self.host.url, link, *extras]
+        variables |= {"HOME": str(self.home), "PATH": str(self.home), "SHELL": "/bin/bash", **self.host.variables}
+        command = ["/bin/bash", "-c", install.format_install_commands(url, extras)["Linux"]]
         return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=HANG_S)
 
     def list_packages(self) -> dict[str, str]:
@@ -44,21 +60,24 @@ class Volunteer:
 def volunteer(tmp_path: Path) -> Iterator[Volunteer]:
     home = tmp_path / "Zoë Ω"
     home.mkdir()
-    shutil.copy(install.__file__, home)
-    shutil.copy(ROOT / "constraints.txt", home)
-    (home / "uv").symlink_to(find_uv_bin())
+    link_programs(home)
     with serve(tmp_path / "host") as host:
         host.add_stand_ins()
         yield Volunteer(host, home)
     assert not [path for path in host.requests if path.startswith("/pypi/spikemesh")]
 
 
-def publish(host: Host, label: str = "first") -> str:
-    return Wheel(write_stand_in_spikemesh(host.folder, label=label), python="").link
+def publish(host: Host, label: str = "first", packages: Packages = NO_PACKAGES, extras: tuple[str, ...] = ()) -> str:
+    wheel = write_stand_in_spikemesh(host.folder, label=label)
+    files = {"uv": UV.encode(), "install.py": Path(install.__file__).read_bytes(), wheel.name: wheel.read_bytes()}
+    archive, parts = pack_archive(files)
+    index = Index("2.0", {"Linux-x86_64": Build(archive, wheel.name, python="3.12")}, PINS)
+    write_installer(host.folder, Release(index, parts), packages, extras)
+    return host.url
 
 
 def test_torch_and_the_extras_follow_the_card(volunteer: Volunteer) -> None:
-    link = publish(volunteer.host)
+    url = publish(volunteer.host)
     gpu_extras = {"triton": PINS["triton"]}
     for card, build, extras, message in [
         ("NVIDIA GeForce RTX 4070, 581.29, 8.9", "cu130", gpu_extras, "Found NVIDIA GeForce RTX 4070"),
@@ -66,14 +85,14 @@ def test_torch_and_the_extras_follow_the_card(volunteer: Volunteer) -> None:
         ("NVIDIA GeForce RTX 5080, 576.02, 12.0", "cpu", {}, "driver is too old"),
         ("No devices were found", "cpu", {}, "no NVIDIA card"),
     ]:
-        result = volunteer.install(link, card=card)
+        result = volunteer.install(url, card=card)
         assert result.returncode == 0 and message in result.stdout, result
         assert volunteer.list_packages() == {"spikemesh": "first", "torch": f"{PINS['torch']}+{build}", **extras}
 
 
 def test_installing_again_upgrades_and_repairs(volunteer: Volunteer, monkeypatch: pytest.MonkeyPatch) -> None:
     volunteer.install(publish(volunteer.host), "s3")
-    environment = volunteer.home / "environment"
+    environment = volunteer.home / ".local/share/spikemesh/program/environment"
     (module,) = environment.glob("lib/*/site-packages/torch.py")
     module.unlink()
 
@@ -85,30 +104,52 @@ def test_installing_again_upgrades_and_repairs(volunteer: Volunteer, monkeypatch
 
     monkeypatch.setattr(sys, "prefix", str(environment))
     assert read_install_command() == install.format_install_commands(volunteer.host.url)["Linux"]
-    assert "install.sh | sh -s hf s3 && " in advise_extras("hf", "s3")
+    assert f"| sh -s {volunteer.host.url} hf s3 && " in advise_extras("hf", "s3")
+    assert find_installed_origin().url == volunteer.host.url
 
 
 def test_model_comes_from_the_organizer_and_its_dependencies_are_pinned(volunteer: Volunteer) -> None:
     host = volunteer.host
-    for name, version in (("snntorch", PINS["snntorch"]), ("snntorch", "99"), ("mine", "99")):
+    for name, version in (("snntorch", PINS["snntorch"]), ("axons", "2.0"), ("mine", "1.0")):
         host.add_package(write_wheel(host.folder, name, version))
-    metadata = ["Requires-Dist: snntorch", "Requires-Dist: spikemesh"]
-    model = Wheel(write_wheel(host.folder, "mine", "1.0", metadata=metadata)).link
-    link = publish(host)
-    result = volunteer.install(link, "s3", model)
+        host.add_package(write_wheel(host.folder, name, "99"))
+    metadata = ["Requires-Dist: snntorch", "Requires-Dist: axons", "Requires-Dist: spikemesh"]
+    model = write_wheel(host.folder, "mine", "1.0", metadata=metadata)
+    packages = Packages({model.name: model.read_bytes()}, pins={"axons": "2.0"})
+    result = volunteer.install(publish(host, packages=packages, extras=("s3",)))
     assert result.returncode == 0, result
-    assert volunteer.list_packages().items() >= {"mine": "1.0", "snntorch": PINS["snntorch"]}.items()
+    assert volunteer.list_packages().items() >= {"mine": "1.0", "snntorch": PINS["snntorch"], "axons": "2.0"}.items()
 
-    write_wheel(host.folder, "mine", "1.0", code="replaced")
-    assert volunteer.install(link, model).returncode == 1
-    assert volunteer.install(link).returncode == 0  # Unlike an extra, the model is not kept.
+    assert volunteer.install(publish(host)).returncode == 0  # Unlike an extra, the model is not kept.
     assert volunteer.list_packages().keys() == {"spikemesh", "torch", "s3fs"}
 
 
-def test_wrong_wheel_is_refused_and_the_old_one_keeps_working(volunteer: Volunteer) -> None:
-    volunteer.install(publish(volunteer.host))
-    link = publish(volunteer.host, "second")
-    publish(volunteer.host, "third")
-    result = volunteer.install(link)
-    assert result.returncode == 1 and "has failed" in result.stderr
-    assert volunteer.list_packages()["spikemesh"] == "first"
+def test_any_wrong_download_is_refused_and_the_old_program_keeps_working(volunteer: Volunteer) -> None:
+    host = volunteer.host
+    volunteer.install(publish(host))
+    old_parts = set(host.folder.glob("*.bin"))
+    publish(host, "second")
+    new_parts = set(host.folder.glob("*.bin")) - old_parts
+    assert len(new_parts) == 2
+    for part in new_parts:
+        genuine = part.read_bytes()
+        part.write_bytes(genuine + bytes(1))  # tar would accept this.
+        result = volunteer.install(host.url)
+        assert result.returncode == 1 and "wrong SHA-256" in result.stderr
+        assert volunteer.list_packages()["spikemesh"] == "first"
+        part.write_bytes(genuine)
+
+
+@pytest.mark.parametrize("redirected", ["install.sh.txt", ".bin"])
+def test_redirect_is_followed_only_to_https(volunteer: Volunteer, tmp_path: Path, redirected: str) -> None:
+    plain = volunteer.host
+    folder = write_stand_in_release(plain.folder)
+    certificate = write_certificate(tmp_path)
+    with serve(folder, certificate=certificate) as posted, serve(folder, certificate=certificate) as secure:
+        posted.redirects[redirected] = plain.url
+        result = volunteer.install(posted.url, CURL_CA_BUNDLE=str(certificate))
+        assert "uv has started" not in result.stdout and not plain.requests
+
+        posted.redirects[redirected] = secure.url
+        result = volunteer.install(posted.url, CURL_CA_BUNDLE=str(certificate))
+        assert "uv has started" in result.stdout and secure.requests

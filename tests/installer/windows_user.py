@@ -1,6 +1,7 @@
 """A new user of Windows, who types commands into Wine's cmd.
 
-Wine has no PowerShell, `curl` or `tar`. Windows' `tar` is bsdtar, which conda-forge has. A script stands in for `curl`.
+Wine has no PowerShell, `curl`, `certutil` or `tar`. Windows' `tar` is bsdtar, which conda-forge has. `stand_ins.c`
+replaces `curl` and `certutil`.
 """
 
 from __future__ import annotations
@@ -20,17 +21,12 @@ from pathlib import Path
 from tests.installer.host import Host
 from tests.support import windows
 
-CURL = """
-import sys, urllib.request
-for url in filter(lambda argument: argument.startswith("http"), sys.argv):
-    urllib.request.urlretrieve(url, url.rpartition("/")[2])
-"""
 NEW_TERMINAL = r"""@echo off
 set "USERPROFILE=%TEST_HOME%"
 set "LOCALAPPDATA=%TEST_HOME%\AppData\Local"
 set "WIN_PD_OVERRIDE_LOCAL_APPDATA=%LOCALAPPDATA%"
 set "TEMP=%LOCALAPPDATA%\Temp"
-set "PATH=C:\windows\system32;%TEST_PROGRAMS%;%LOCALAPPDATA%\Microsoft\WindowsApps"
+set "PATH=%TEST_PROGRAMS%;C:\windows\system32;%LOCALAPPDATA%\Microsoft\WindowsApps"
 cd /d C:\windows\system32
 """
 
@@ -69,13 +65,15 @@ def write_program(path: Path, code: str) -> None:
 
 
 def install_programs(folder: Path) -> Path:
-    """Put `curl` and `tar` into `folder` unless they are there, and return the subfolder that belongs on the PATH."""
+    """Put these programs into `folder` unless they are there, and return the subfolder that belongs on the PATH."""
     programs = folder / "Library/bin"
-    if not (programs / "curl.exe").exists():
+    if not (programs / "certutil.exe").exists():
         options = ["--quiet", "--yes", "--platform", "win-64", "--channel", "conda-forge"]
         subprocess.run(["micromamba", "create", *options, "--prefix", folder, "libarchive"], check=True)
         shutil.copy(programs / "bsdtar.exe", programs / "tar.exe")
-        write_program(programs / "curl.exe", CURL)
+        source = Path(__file__).with_name("stand_ins.c")
+        subprocess.run(["x86_64-w64-mingw32-gcc-posix", source, "-o", programs / "curl.exe", "-lwininet"], check=True)
+        shutil.copy(programs / "curl.exe", programs / "certutil.exe")
     return programs
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.ui.site.release import fetch_release, read_origin
 from spikemesh.utils.system.install import format_install_commands
 from tests.hang import HANG_S, wait_until
 from tests.installer.host import PINS, Host, serve, write_stand_in_spikemesh
@@ -60,10 +61,13 @@ def test_card_gets_cuda_and_a_running_node_is_not_replaced(volunteer: Volunteer,
     output = volunteer.run(format_install_commands(url, "s3")["Windows"], "spikemesh")
     assert json.loads(output.splitlines()[-1]) == expected | {"spikemesh": "second", "s3fs": PINS["s3fs"]}, output
 
+    for part in volunteer.host.folder.glob("release/*-1.bin"):
+        part.write_bytes(b"wrong")
+    assert "wrong SHA-256" in volunteer.run(install)
     assert "no wheel for your system" in volunteer.run("set PROCESSOR_ARCHITECTURE=ARM64", r'"%TEMP%\install.cmd"')
 
 
-def test_two_commands_lead_to_a_merged_update(volunteer: Volunteer, tmp_path: Path) -> None:
+def test_new_user_contributes_and_then_organizes(volunteer: Volunteer, tmp_path: Path) -> None:
     (wheel,) = windows.ROOT.glob("dist/spikemesh-*-win_amd64.whl")
     url = publish(volunteer.host, wheel)
     copy_dependencies(volunteer.host, wheel, "3.12", "windows", ["win_amd64"])
@@ -77,3 +81,8 @@ def test_two_commands_lead_to_a_merged_update(volunteer: Volunteer, tmp_path: Pa
             finally:
                 output = volunteer.run("spikemesh stop")
     assert "stopping the node" in output
+
+    keys = r'set "SPIKEMESH_ADMIN_KEYS=%USERPROFILE%\keys"'
+    output = volunteer.run(keys, 'cd /d "%USERPROFILE%"', "spikemesh init open --public --preset tiny")
+    assert "Upload this folder" in output, output
+    assert fetch_release(read_origin(str(volunteer.home / "open-site/install"))) == fetch_release(read_origin(url))

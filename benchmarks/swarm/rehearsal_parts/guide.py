@@ -10,11 +10,12 @@ from benchmarks import ROOT
 
 GUIDES = ("docs/how-to/organize.md", "docs/how-to/volunteer.md")
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
-COMMAND = re.compile(r"(make [a-z -]+|spikemesh (?:admin )?[a-z]+)(?: |$)")
+COMMAND = re.compile(r"(spikemesh (?:admin )?[a-z]+)(?: |$)")
 
-ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses", "--set"})
-"""The first answers a question that a terminal would ask. The second is needed because the network is emulated, and the
-third because all nodes share one small machine, which the default rounds do not suit."""
+ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses", "--set", "--wheels"})
+"""The first answers a question that a terminal would ask. The second is needed because the network is emulated, the
+third because all nodes share one small machine, which the default rounds do not suit, and the fourth because the
+organizer has not installed from a release."""
 
 
 class Shape(NamedTuple):
@@ -25,7 +26,7 @@ class Shape(NamedTuple):
 
 
 def find_shape(line: str) -> Shape | None:
-    """Return None for a program other than `make` and `spikemesh`."""
+    """Return None for a program other than `spikemesh`."""
     match = COMMAND.match(line)
     if match is None:
         return None

@@ -1,9 +1,8 @@
-"""Build the organizer's installer, and serve it on loopback together with everything that it downloads."""
+"""Build a release, and serve the organizer's site on loopback, with everything that its installer downloads."""
 
 from __future__ import annotations
 
 import hashlib
-import shlex
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
 from installer.build import choose_wheels
 from tests.installer.host import Host, serve
 from tests.installer.new_user import copy_dependencies, offer_linux_downloads
@@ -21,15 +19,16 @@ from tests.support import windows
 
 PORT = 8471
 """uv's caches know packages by their URL, so a fixed port keeps them useful."""
-INSTALLER_URL = f"http://127.0.0.1:{PORT}/install"
+RELEASE = "release"
+"""The release's folder on the host."""
 PIN_FILES = ("constraints.txt", "pyproject.toml")
 
 
 @contextmanager
 def serve_installer(folder: Path) -> Iterator[Host]:
-    """Follow the guide's step "Build the installer". `folder` keeps what a later rehearsal can use again."""
+    """Start the host, with a release on it. `folder` keeps what a later rehearsal can use again."""
     with serve(folder / "web", PORT) as host:
-        _build_installer(host)
+        _build_release(host)
         _mirror_downloads(host)
         yield host
 
@@ -43,19 +42,17 @@ def _hash_files(*paths: str) -> str:
     return digest.hexdigest()
 
 
-def _build_installer(host: Host) -> None:
-    """Put the installer on the host, unless it has that of the current source."""
-    copy = host.folder / "install"
+def _build_release(host: Host) -> None:
+    """Put a release on the host, unless it has that of the current source."""
+    copy = host.folder / RELEASE
     stamp = copy / _hash_files("src", "runtime", "installer", "CMakeLists.txt", *PIN_FILES)
     if stamp.exists():
         return
-    for line in ("make wheel wheel-windows", f"make installer URL={INSTALLER_URL}"):
-        require_in_guide(line)
-        subprocess.run(shlex.split(line), cwd=ROOT, stdout=sys.stderr, check=True)
+    subprocess.run(["make", "wheel", "wheel-windows", "release"], cwd=ROOT, stdout=sys.stderr, check=True)
     wine_stamp = windows.DRIVE_C.with_name("configured").relative_to(ROOT)
     subprocess.run(["make", wine_stamp], cwd=ROOT, stdout=sys.stderr, check=True)
     shutil.rmtree(copy, ignore_errors=True)
-    shutil.copytree(ROOT / "build/installer", copy)
+    shutil.copytree(ROOT / "dist", copy)
     stamp.touch()
 
 

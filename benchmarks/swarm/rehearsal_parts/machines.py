@@ -85,7 +85,7 @@ class Machine:
 
     def read_statistics(self) -> NodeStatistics | None:
         """Return what `spikemesh status` would show, without the cost of starting it."""
-        folder = next((self.home / self.nodes_folder).glob("*"), None)
+        folder = min((self.home / self.nodes_folder).glob("*"), default=None)  # A site sorts after its node.
         return None if folder is None else read_statistics(folder)
 
     def _replace_program(self, line: str) -> str:
@@ -152,7 +152,7 @@ class Attacker(Machine):
 
 
 class WindowsMachine(Machine):
-    """A volunteer's computer under Wine. `programs` has the `curl` and `tar` that Windows would have."""
+    """A volunteer's computer under Wine. `programs` has the tools that Windows would have."""
 
     system = "Windows"
     nodes_folder = "AppData/Local/spikemesh/nodes"

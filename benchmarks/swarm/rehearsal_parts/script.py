@@ -9,19 +9,20 @@ import json
 import re
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.swarm.rehearsal_parts.installer import INSTALLER_URL
+from benchmarks.swarm.rehearsal_parts.installer import RELEASE
 from benchmarks.swarm.rehearsal_parts.machines import Machine
 from benchmarks.swarm.rehearsal_parts.world import World, is_done
 from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.utils.system.process import usable_cores
+from tests.installer.host import Host
 
 FIRST_BUDGET_SHARE = 0.6
 RAISE_AT = 0.45
@@ -48,13 +49,14 @@ class Rehearsal:
         final: The last statistics of the nodes that were running at the end, by the machine's name.
     """
 
-    def __init__(self, world: World, plan: Plan, mirror_variables: Mapping[str, str]) -> None:
+    def __init__(self, world: World, plan: Plan, host: Host) -> None:
         self.install_s = 0.0
         self.final: dict[str, NodeStatistics] = {}
         self._world = world
         self._plan = plan
-        self._mirror_variables = mirror_variables
-        self._page_path = world.output / "index.html"
+        self._host = host
+        self._site = world.server.home / "runs/open-site"
+        self._page_path = self._site / "index.html"
         self._private_text = plan.stories / "valid.jsonl.gz"
 
     def play(self) -> None:
@@ -77,10 +79,12 @@ class Rehearsal:
     def _read_page(self) -> dict[str, Any]:
         """Return what the page shows to a visitor."""
         state = re.search(r'<script[^>]*"application/json"[^>]*>(.*?)</script>', self._page_path.read_text(), re.DOTALL)
-        return json.loads(state[1])["public"]
+        return json.loads(state[1])
 
     def _join(self, guest: Machine) -> None:
-        guest.start_node(self._read_page()["join_command"])
+        """Join by the site's ticket, because the host on loopback is outside the emulated network."""
+        commands = self._read_page()["commands"]
+        guest.start_node(" ".join(["spikemesh", "join", commands["ticket"], *commands["join_options"]]))
 
     def _wait_for_share(self, share: float) -> None:
         """Spread the faults over a long run. In a short one, each follows the last at once."""
@@ -99,20 +103,20 @@ class Rehearsal:
         world.server.run(f"spikemesh plan {run} {swarm}")
         world.server.run(
             f"spikemesh init runs/open {run} --name {self._plan.preset} --eval-data {self._private_text} "
-            f"--relay {world.relay.url}"
+            f"--relay {world.relay.url} --wheels {self._host.folder / RELEASE}"
         )
-        world.server.start_node(
-            f"spikemesh join runs/open --no-train --bind 0.0.0.0:4433 --page {self._page_path} "
-            f"--installer {INSTALLER_URL}"
-        )
-        world.wait("the page is up", self._page_path.exists)
+        shutil.copytree(self._site, self._host.folder / "site", dirs_exist_ok=True)
+        world.server.start_node("spikemesh join runs/open --bind 0.0.0.0:4433")
+        world.wait_for(world.server, "is a sealer", lambda stats: stats.pooling)
 
     def _install(self) -> None:
         start_s = time.monotonic()
-        commands = self._read_page()["install_commands"]
+        commands = self._read_page()["commands"]
+        by_system = {system["name"]: system["command"] for system in commands["systems"]}
 
         def install(machine: Machine) -> None:
-            machine.install(commands[machine.system], self._mirror_variables)
+            command = by_system[machine.system].replace(commands["url_placeholder"], f"{self._host.url}/site/")
+            machine.install(command, self._host.variables)
             self._world.log(f"{machine.name} has installed")
 
         with ThreadPoolExecutor(usable_cores()) as pool:
@@ -218,13 +222,14 @@ class Rehearsal:
         world.server.run(f"spikemesh export runs/open -o {world.output}/model --format hf --data {test}")
         world.server.stop_node("spikemesh stop runs/open")
         shutil.copytree(world.server.home / "runs/open", world.output / "run")
+        shutil.copy(self._page_path, world.output)
         self._check_page()
         world.log("the model is exported")
 
     def _check_page(self) -> None:
         page = self._read_page()
-        assert page["num_tokens"] == self.final["server"].num_tokens, "the page does not show the end of the run"
-        ticket = decode_ticket(page["join_command"].split()[2])
+        assert page["public"]["num_tokens"] == self.final["server"].num_tokens, "the page lacks the end of the run"
+        ticket = decode_ticket(page["commands"]["ticket"])
         assert ticket.invite is None, "the page has an invite"
         published = self._page_path.read_text() + repr(ticket)
         for machine in (self._world.alice, *self._world.guests):

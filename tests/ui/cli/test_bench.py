@@ -6,7 +6,6 @@ import getpass
 import io
 import json
 import math
-import re
 import signal
 import socket
 from collections.abc import Callable
@@ -114,16 +113,15 @@ def test_bench_reports_speed_memory_agreement_and_a_round(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("run_bench")
-def test_commands_that_init_suggests_work_for_a_model_file(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_init_bench_and_plan_work_for_a_model_file(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path / "organizer"))
     Path("bigrams.py").write_text(BIGRAMS)
     options = "--model", "bigrams.py", "--set", "model.vocab_size=300", "--set", "outer.round_s=60"
     _, out, _ = run("init", "run", "--public", *options)
     assert "the model has 90,000 parameters" in out
-    plan, doctor = re.findall(r"spikemesh ((?:plan|doctor) .*)", out)
+    plan = f"plan --public --workers GUESTS --tokens-per-s SPEED {' '.join(options)}"
+    doctor = f"doctor --bench {' '.join(options)}"
 
     monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path / "guest"))
     report = json.loads(run(*doctor.split(), "--json")[1])

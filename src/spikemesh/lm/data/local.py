@@ -14,6 +14,7 @@ from spikemesh.lm.data.listing import DEFAULT_COLUMN, HELD_OUT_PERCENT, DataFile
 from spikemesh.utils.system.paths import get_file_id, is_hidden, is_link
 
 REASON_NODE_FOLDER = "a spikemesh node folder, which contains a private key"
+REASON_SITE = "the site of a spikemesh run, which changes all the time"
 REASON_HIDDEN = "hidden or generated"
 REASON_FOLDER_LINK = "a symbolic link to a folder, which is not followed; use that folder's own path"
 
@@ -69,6 +70,10 @@ def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path
     for folder, folders, files in os.walk(root, onerror=skip_unreadable):
         if "identity.key" in files:
             skipped[relative_name(Path(folder))] = REASON_NODE_FOLDER
+            folders.clear()
+            continue
+        if "ticket.txt" in files and "index.html" in files:
+            skipped[relative_name(Path(folder))] = REASON_SITE
             folders.clear()
             continue
         for path in (Path(folder, name) for name in sorted(folders)):

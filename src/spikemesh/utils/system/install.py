@@ -1,10 +1,10 @@
 """Install spikemesh for a volunteer, with the build of torch that suits the machine.
 
-    python install.py URL WHEEL [EXTRA | MODEL_WHEEL]...
+    python install.py WHEEL URL [EXTRA]...
 
-`make installer` copies this file to the organizer's URL. `install.sh` or `install.cmd` downloads it into the program's
-folder, next to uv and `constraints.txt`, and runs it there. It therefore imports only the standard library. spikemesh
-itself imports it too, to tell users which torch they need and how to install.
+Each archive of a release has this file. `install.sh` or `install.cmd` downloads it from URL into the program's folder,
+together with uv, the wheels and `constraints.txt`, and runs it there. It therefore imports only the standard library.
+spikemesh itself imports it too, to tell users which torch they need and how to install.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ TORCH_INDEX = "https://download.pytorch.org/whl"
 """The environment variable SPIKEMESH_TORCH_INDEX can name a mirror instead."""
 GPU_EXTRAS = ("triton",)
 RECORD = "spikemesh-install.json"
-"""A file in the environment, from which `spikemesh.errors` learns the commands that change this installation."""
+"""A file in the environment, with the commands that change this installation, and the release that it has come from."""
+RELEASE_INDEX = "release.txt"
+ADDITIONS = "additions.json"
+"""Lists the further wheels and the extras that the organizer's run needs."""
 URL_PATTERN = r"(https://[\w.-]+|http://127\.0\.0\.1)(:\d+)?(/[\w.~/-]*)?"
 """The URLs that are safe to install from, and to put into a shell's command. This is also valid in JavaScript."""
 VISUAL_CPP_RUNTIME = "https://aka.ms/vc14/vc_redist.x64.exe"
@@ -89,33 +92,44 @@ def format_torch_arguments(build: str) -> list[str]:
     return [f"torch=={TORCH_VERSION}+{build}", "--find-links", f"{index}/{build}/torch/"]
 
 
+def check_url(url: str) -> str:
+    """Return the URL of an installer without a final slash. Raise `ValueError` unless it matches `URL_PATTERN`."""
+    if not re.fullmatch(URL_PATTERN, url, re.ASCII):
+        raise ValueError(f"expected https:// and then only letters, digits and . _ ~ / -, got {url!r}")
+    return url.rstrip("/")
+
+
 def format_install_commands(url: str, extras: str = "") -> dict[str, str]:
     """Return the command that installs, upgrades or repairs spikemesh, for "Windows", "Linux" and "macOS".
 
     The command for Windows works in both cmd and PowerShell.
 
     Args:
-        url: Where the organizer serves the folder that `make installer` has built.
+        url: Where a release is served, or the folder `install` of a site.
         extras: The names of further extras, separated by spaces.
 
     Raises:
         ValueError: The URL is not encrypted, or has characters that mean something to a shell.
     """
-    if not re.fullmatch(URL_PATTERN, url, re.ASCII):
-        raise ValueError(f"expected https:// and then only letters, digits and . _ ~ / -, got {url!r}")
-    url = url.rstrip("/")
+    url = check_url(url)
+    arguments = f"{url} {extras}".strip()
+    # Without --proto-redir, curl would follow a redirect to plain HTTP, where anybody can replace the script.
+    download = f"curl -fsSL --proto-redir =https -o install.cmd {url}/install.cmd.txt"
     # The two shells treat inner quotes differently. `cd` needs none, even for a path with spaces.
-    windows = rf"cd /d %TEMP% && curl -fsSLO {url}/install.cmd && .\install.cmd {extras}"
-    shell = f"sh -s {extras}" if extras else "sh"
+    windows = rf'cmd /c "cd /d %TEMP% && {download} && .\install.cmd {arguments}"'
+    # zsh would expand =https without the quotes.
+    download = f"curl -fsSL --proto-redir '=https' {url}/install.sh.txt"
     # A script cannot change the PATH of the terminal that has started it.
-    posix = f'curl -fsSL {url}/install.sh | {shell} && export PATH="$HOME/.local/bin:$PATH"'
-    return {"Windows": f'cmd /c "{windows.strip()}"', "Linux": posix, "macOS": posix}
+    posix = f'{download} | sh -s {arguments} && export PATH="$HOME/.local/bin:$PATH"'
+    return {"Windows": windows, "Linux": posix, "macOS": posix}
 
 
-def install(folder: Path, url: str, wheel: str, additions: Sequence[str]) -> None:
-    """Install `wheel` from `url` into an environment in `folder`, and put the command `spikemesh` on the PATH."""
-    model_wheels = [f"{url}/{addition}" for addition in additions if ".whl" in addition]
-    extras = [addition for addition in additions if ".whl" not in addition]
+def install(folder: Path, wheel: str, url: str, extras: Sequence[str]) -> None:
+    """Install the wheels in `folder` into an environment there, and put the command `spikemesh` on the PATH."""
+    url = check_url(url)
+    additions = json.loads((folder / ADDITIONS).read_bytes())
+    model_wheels = [f"./{name}" for name in additions["wheels"]]
+    extras = [*extras, *additions["extras"]]
     is_windows = sys.platform == "win32"
     uv = folder / "uv"
     environment = folder / "environment"
@@ -127,18 +141,27 @@ def install(folder: Path, url: str, wheel: str, additions: Sequence[str]) -> Non
     if is_upgrade:
         extras = sorted({*extras, *json.loads(record.read_bytes())["extras"]})
 
+    # On Windows, uv's cache knows a wheel by its path and its time of modification, which is the same in all archives.
+    for name in (wheel, *model_wheels):
+        (folder / name).touch()
+
     build = _choose_and_report_build()
     all_extras = ["all", *extras, *(GPU_EXTRAS if build else ())]
-    # The name spikemesh is not ours on PyPI, so it is never used without this URL.
-    packages = [f"spikemesh[{','.join(all_extras)}] @ {url}/{wheel}", *model_wheels, *_select_torch(build)]
+    # The name spikemesh is not ours on PyPI, so it is never used without this file.
+    packages = [f"spikemesh[{','.join(all_extras)}] @ ./{wheel}", *model_wheels, *_select_torch(build)]
     subprocess.run([uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, environment], check=True)
     options = ["--reinstall", "--exact", "--only-binary", ":all:", "--constraints", "constraints.txt"]
     subprocess.run([uv, "pip", "install", "--python", python, *options, *packages], cwd=folder, check=True)
 
     system = "Windows" if is_windows else "Linux"
-    command = format_install_commands(url)[system]
-    add_command = format_install_commands(url, "{extras}")[system]
-    record.write_text(json.dumps({"command": command, "add_command": add_command, "extras": extras}), encoding="utf-8")
+    facts = {
+        "command": format_install_commands(url)[system],
+        "add_command": format_install_commands(url, "{extras}")[system],
+        "extras": extras,
+        "url": url,
+        "index": json.loads((folder / RELEASE_INDEX).read_bytes()),
+    }
+    record.write_text(json.dumps(facts), encoding="utf-8")
     _add_to_path(uv, python.with_name("spikemesh.exe" if is_windows else "spikemesh"))
 
     print("Checking that torch starts.", flush=True)
@@ -148,7 +171,7 @@ def install(folder: Path, url: str, wheel: str, additions: Sequence[str]) -> Non
     if is_upgrade:
         print("spikemesh is up to date. If a node is running, stop it and start it again.")
     else:
-        print("spikemesh is installed. Now run `spikemesh join TICKET`, with the organizer's ticket.")
+        print("spikemesh is installed. Join a run with `spikemesh join`, or create one with `spikemesh init`.")
 
 
 def _is_running(program: Path) -> bool:
@@ -203,8 +226,10 @@ def _add_to_path(uv: Path, program: Path) -> None:
         print(f"Another spikemesh is on your PATH: {other}. The new one is {launcher}.")
 
 
-if __name__ == "__main__":  # This comes last, so that an incomplete download does nothing.
+if __name__ == "__main__":
     try:
-        install(Path(__file__).absolute().parent, url=sys.argv[1], wheel=sys.argv[2], additions=sys.argv[3:])
+        install(Path(__file__).absolute().parent, wheel=sys.argv[1], url=sys.argv[2], extras=sys.argv[3:])
+    except ValueError as error:
+        sys.exit(f"The installation has failed: {error}")
     except subprocess.CalledProcessError:
         sys.exit("The installation has failed, for the reason above. It is safe to run the same command again.")

@@ -17,6 +17,7 @@ from spikemesh.run.config.node_config import PERMISSION_OPTIONS, get_changed_opt
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.commands import site
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -31,13 +32,15 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size
+from spikemesh.ui.cli.render.text import escape_name, format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_tokens, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import TokenizerFit
     from spikemesh.models.new_run import Inheritance, RunRequest
+
+NO_DATA_NOTE = "the run has no --data, so its workers train on the source code of Python's standard library"
 
 
 def init(
@@ -109,6 +112,14 @@ def init(
         ),
     ] = None,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
+    organizer: Annotated[str | None, site.ORGANIZER_OPTION] = None,
+    purpose: Annotated[str | None, site.PURPOSE_OPTION] = None,
+    contact: Annotated[str | None, site.CONTACT_OPTION] = None,
+    license: Annotated[str | None, site.LICENSE_OPTION] = None,
+    source_url: Annotated[str | None, site.SOURCE_URL_OPTION] = None,
+    site_path: Annotated[Path | None, site.SITE_OPTION] = None,
+    wheels: Annotated[str | None, site.WHEELS_OPTION] = None,
+    package: Annotated[list[Path] | None, site.PACKAGE_OPTION] = None,
 ) -> None:
     """Create a new training run.
 
@@ -121,6 +132,8 @@ def init(
 
     You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
     path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
+
+    A public run also gets a site: one folder with its page and its installer, which you upload to any static host.
 
     \b
     Examples:
@@ -148,6 +161,8 @@ def init(
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.models.new_run import RunRequest, create_requested_run
+    from spikemesh.run.restore.points import get_run_folder
+    from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site
     from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
     location = join_locations(data) if data else None
@@ -171,6 +186,23 @@ def init(
         unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
     run = RunFolder(folder)
+    earlier = None if source is None else RunFolder(get_run_folder(source))
+    was_public = earlier is not None and earlier.has_genesis and earlier.read_genesis().is_public
+    about = {
+        "organizer": organizer,
+        "purpose": purpose,
+        "contact": contact,
+        "license": license,
+        "source_url": source_url,
+    }
+    draft = None
+    if public or (public is None and was_public):
+        run.require_new()
+        site_request = SiteRequest(about=about, path=site_path, wheels=wheels, packages=package or ())
+        with usage_errors():
+            draft = prepare_site(run, site_request, site.print_line, earlier if was_public else None)
+    else:
+        refuse_options(context, [*about, "site_path", "wheels", "package"], "applies only with --public")
     with show_progress() as progress, usage_errors():
         inherited = create_requested_run(
             run,
@@ -186,7 +218,13 @@ def init(
         run.write_config(run.read_config().with_options({"train": False}))
     if inherited is not None:
         _print_inheritance(run, request, inherited)
-    _print_summary(run, request, assignments or [])
+    _print_summary(run)
+    if draft is None:
+        _print_private_steps(run, request)
+    else:
+        path = create_site(run, draft)
+        site.print_gaps(run, draft, path)
+        _print_public_steps(run, path)
 
 
 def _print_tokenizer(fit: TokenizerFit) -> None:
@@ -210,9 +248,8 @@ def _print_inheritance(run: RunFolder, request: RunRequest, inherited: Inheritan
         print(f"the training hyperparameters are those of the closest preset, {inherited.preset} (see --preset)")
 
 
-def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) -> None:
-    from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
-    from spikemesh.lm.registry import BUILT_IN, DEFAULT_FAMILY, has_family, read_family
+def _print_summary(run: RunFolder) -> None:
+    from spikemesh.lm.registry import has_family, read_family
     from spikemesh.run.keys import get_admin_key_path
 
     genesis = run.read_genesis()
@@ -220,23 +257,51 @@ def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) 
     if has_family(genesis):
         family = read_family(genesis)
         print(f"the model has {format_model_size(family.num_weights, family.num_parameters)}")
-        if family.name not in BUILT_IN:
-            print("a ticket carries no code, so put the model in your installer, or send its file for `join --model`")
     if genesis.budget_tokens is not None:
         command = f"spikemesh admin steer {quote_path(run.path)} --tokens N"
         budget = format_tokens(genesis.budget_tokens)
         print(f"the workers will together train on {budget} tokens. To change that: {command}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+
+
+def _print_public_steps(run: RunFolder, site_path: Path) -> None:
+    from spikemesh.lm.dataset import STANDARD_LIBRARY, list_guest_options, read_run_dataset
+
+    saved = run.read_config()
+    dataset = read_run_dataset(run.read_genesis())
+    if dataset.source == STANDARD_LIBRARY:
+        print(NO_DATA_NOTE)
+    elif dataset.source is None:
+        command = f"spikemesh admin steer {quote_path(run.path)} --data hf:OWNER/NAME"
+        print(f"the run shares no dataset, so EACH VOLUNTEER MUST BRING TEXT. To share one: {command}")
+    elif options := list_guest_options(dataset, saved):
+        site.print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
+    if saved.eval_data:
+        site.print_line(f"your node will screen guests' updates on {saved.eval_data}")
+    data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"
+    print("\nNext:")
+    print(f"  1. Start your node, and leave it running: spikemesh join {quote_path(run.path)}{data_option}")
+    site.print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
+    print("  3. Post its link. To train on this computer too: spikemesh join LINK")
+
+
+def _print_private_steps(run: RunFolder, request: RunRequest) -> None:
+    from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
+    from spikemesh.lm.registry import BUILT_IN, has_family
+
+    genesis = run.read_genesis()
     command = f"spikemesh admin sealer {quote_path(run.path)} KEY"
     print(f"once others have joined, name a second sealer, so that the run does not depend on your node: {command}")
     if not has_family(genesis):
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
+    if genesis.architecture not in BUILT_IN:
+        print("a ticket carries no code, so send the model's file too, for `join --model`")
     saved = run.read_config()
     dataset = read_run_dataset(genesis)
     if dataset.source == STANDARD_LIBRARY:
-        print("the run has no --data, so its workers train on the source code of Python's standard library")
+        print(NO_DATA_NOTE)
     elif dataset.source is not None:
         command = "spikemesh join TICKET"
         for option, value in get_changed_options(saved).items():
@@ -245,18 +310,6 @@ def _print_summary(run: RunFolder, request: RunRequest, assignments: list[str]) 
         print(escape_name(f"workers will stream {dataset.name}, and join with: {command}"))
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")
-    if genesis.is_public:
-        text = saved.eval_data or f"random parts of {saved.data or dataset.name or 'the standard library'}"
-        print(f"the run is public. Your node will screen guests' updates on {escape_name(text)} (see --eval-data)")
-        if request.init_from is not None:  # The run does not know the options that once chose its model.
-            options = "--preset PRESET" if genesis.architecture == DEFAULT_FAMILY else "--model MODEL"
-        else:
-            preset = request.preset or (DEFAULT_PRESET if genesis.architecture == DEFAULT_FAMILY else None)
-            options = format_model_options(request.model, preset, assignments)
-        print(
-            f"to see how many sealers it needs: spikemesh plan --public --workers GUESTS --tokens-per-s SPEED {options}"
-        )
-        print(f"to measure SPEED on a typical guest's machine: spikemesh doctor --bench {options}")
     data_option = "" if saved.data or dataset.name else " --data PATH"
     print(f"start the run's first node with: spikemesh join {quote_path(run.path)}{data_option}")
     if request.buckets:

@@ -17,8 +17,10 @@ from pathlib import Path
 
 import typer
 
-from spikemesh.errors import ModerationError
+from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.run.admin.outcome import GuestWork, Outcome
+from spikemesh.run.config.site_config import read_site_config
+from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
 from spikemesh.utils.system.terminal import is_terminal
 from spikemesh.utils.units import (
@@ -58,7 +60,7 @@ def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool
 
 
 def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
-    """Print the result of a command that has a preview."""
+    """Print the result of a command that has a preview. Each of these changes what a public run's site shows."""
     if as_json:
         print_json(outcome)
     elif not outcome.is_signed:
@@ -67,6 +69,22 @@ def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
         for line in _describe_result(outcome, folder):
             print(escape_name(line))
         print(escape_name(describe_delivery(outcome, folder)))
+    if outcome.is_signed:
+        _refresh_site(folder, as_json=as_json)
+
+
+def _refresh_site(folder: Path, *, as_json: bool) -> None:
+    """Rewrite the node's site, if it has one. The decision is signed already, so a failure here is only reported."""
+    try:
+        if read_site_config(folder) is None:
+            return
+        from spikemesh.ui.site.folder import refresh_site
+
+        run = RunFolder(folder)
+        path = refresh_site(run, is_running=run.is_running)
+        typer.echo(escape_name(f"the site has changed, so upload it again: {path}"), err=as_json)
+    except SpikemeshError as error:
+        typer.echo(escape_name(f"could not rewrite the site: {error}"), err=True)
 
 
 def describe_delivery(outcome: Outcome, folder: Path) -> str:

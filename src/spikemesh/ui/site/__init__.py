@@ -1,0 +1,7 @@
+"""A public run's *site*: the folder with the page, the ticket and the installer, which fits any static host.
+
+release: Reads the archives of a release, and checks their hashes.
+packages: Builds the wheels of the organizer's own model, and pins their dependencies.
+installer: Writes both into a folder, with the scripts that install them.
+folder: Creates the site, and keeps its page and its ticket current.
+"""

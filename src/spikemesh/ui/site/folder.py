@@ -1,0 +1,259 @@
+"""Create a public run's site, and keep its page and its ticket current.
+
+`prepare_site` checks the options and downloads the release, before a run or any file exists. `create_site` then writes
+everything. `refresh_site` rewrites only the page and the ticket, and never uses the network.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from spikemesh import __version__
+from spikemesh.errors import SpikemeshError, StoreCorrupt
+from spikemesh.notices import Code, Notice
+from spikemesh.run.config.node_config import decode_path, encode_path
+from spikemesh.run.config.site_config import About, SiteConfig, read_site_config, write_site_config
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import get_admin_key_folder, get_public_ticket
+from spikemesh.run.monitor.event_log import log_event
+from spikemesh.run.target import TICKET_NAME
+from spikemesh.swarm.events import Listener
+from spikemesh.ui.dashboard.public import render_public_page
+from spikemesh.ui.site.installer import write_installer
+from spikemesh.ui.site.packages import NO_PACKAGES, Packages, build_packages
+from spikemesh.ui.site.release import SOURCE_HINT, Origin, Release, fetch_release, find_installed_origin, read_origin
+from spikemesh.utils.files.atomic import write_file_atomic, write_folder_atomic
+from spikemesh.utils.files.os_errors import check_can_make_folder, os_errors
+from spikemesh.utils.system.files import read_file
+from spikemesh.utils.system.install import RELEASE_INDEX
+from spikemesh.utils.units import quote_path
+
+PAGE = "index.html"
+INSTALLER = "install"
+SAVED_PACKAGES = "site-packages.msgpack"
+"""This is in the node's folder, so that a later installer has the same code, even if its source has been edited."""
+
+MIN_PERIOD_S = 2.0
+MAX_PERIOD_S = 60.0
+PERIOD_PER_UPTIME = 0.1
+"""The page is written often at first, while the organizer looks at it and the node is still learning its address."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteRequest:
+    """The options of `spikemesh site`. Whatever is None or empty keeps its saved value."""
+
+    about: Mapping[str, str | None] = field(default_factory=dict)
+    has_sample: bool | None = None
+    path: Path | None = None
+    wheels: str | None = None
+    packages: Sequence[Path] = ()
+
+
+@dataclass(frozen=True)
+class Draft:
+    """All that a site needs besides its run. Without a release, no installer is written."""
+
+    config: SiteConfig
+    release: Release | None
+    packages: Packages
+
+
+def get_site_path(folder: RunFolder, config: SiteConfig) -> Path:
+    if config.path:
+        return decode_path(config.path)
+    node_path = folder.path.resolve()
+    return node_path.parent / f"{node_path.name}-site"
+
+
+def prepare_site(
+    folder: RunFolder, request: SiteRequest, report: Callable[[str], None], earlier: RunFolder | None = None
+) -> Draft:
+    """Check the request, and gather the installer's files in memory.
+
+    Args:
+        report: Receives a line about where the release comes from, or why it cannot be had.
+        earlier: The node of the run that this one continues. It passes on its site, but not its path or model URL.
+
+    Raises:
+        ValueError: If an option is invalid.
+        SpikemeshError: If the site's folder is unfit, or if the requested release cannot be read.
+    """
+    saved_in = earlier or folder
+    saved = read_site_config(saved_in.path)
+    old_path = None if saved is None else get_site_path(saved_in, saved)
+    config = saved or SiteConfig()
+    if earlier is not None:
+        config = config.for_next_run()
+    config = _apply_request(config, request)
+
+    path = get_site_path(folder, config)
+    _check_apart_from_keys(path, folder)
+    if path != old_path:
+        _check_has_no_other_files(path)
+    check_can_make_folder(path / INSTALLER)
+
+    release = None
+    origin = read_origin(request.wheels) if request.wheels else _find_default_origin(old_path)
+    if origin is not None:
+        report(f"taking the wheels for {', '.join(origin.index.builds)} from {origin.url}")
+        try:
+            release = fetch_release(origin)
+        except SpikemeshError as error:
+            if request.wheels:
+                raise
+            report(str(error))  # A host that the user has not asked for must not prevent a run.
+
+    if not request.packages:
+        return Draft(config, release, _read_saved_packages(saved_in))
+    if release is None:
+        raise SpikemeshError("a package is a part of the installer, which needs a release.", hint=SOURCE_HINT)
+    return Draft(config, release, build_packages(request.packages, release.index.pins))
+
+
+def _apply_request(config: SiteConfig, request: SiteRequest) -> SiteConfig:
+    changes = {name: text.strip() for name, text in request.about.items() if text is not None}
+    config = replace(config, about=About(**asdict(config.about) | changes))
+    if request.has_sample is not None:
+        config = replace(config, has_sample=request.has_sample)
+    if request.path is not None:
+        config = replace(config, path=encode_path(request.path.resolve()))
+    return config
+
+
+def _check_apart_from_keys(path: Path, folder: RunFolder) -> None:
+    site = path.resolve()
+    for secret in (folder.path.resolve(), get_admin_key_folder().resolve()):
+        if site.is_relative_to(secret) or secret.is_relative_to(site):
+            problem = f"{secret} holds secret keys, so it must neither contain the site nor lie in it."
+            raise SpikemeshError(problem, hint="Choose another folder (--site).")
+
+
+def _check_has_no_other_files(path: Path) -> None:
+    """Allow only an earlier site, and the repository through which some hosts take their uploads."""
+    with os_errors("reading", path):
+        names = {entry.name for entry in path.iterdir()} if path.exists() else set()
+    allowed = {".git", PAGE, TICKET_NAME, INSTALLER} if TICKET_NAME in names else {".git"}
+    if others := names - allowed:
+        problem = f"{path} has other files, such as {min(others)}, which would be uploaded or replaced."
+        raise SpikemeshError(problem, hint="Choose a new or empty folder (--site).")
+
+
+def _find_default_origin(old_site: Path | None) -> Origin | None:
+    """Prefer the site's own copy, which needs no download, unless spikemesh has been upgraded since."""
+    if old_site is not None:
+        with contextlib.suppress(SpikemeshError):
+            origin = read_origin(str(old_site / INSTALLER))
+            if origin.index.version == __version__:
+                return origin
+    return find_installed_origin()
+
+
+def _read_saved_packages(folder: RunFolder) -> Packages:
+    path = folder.path / SAVED_PACKAGES
+    try:
+        with os_errors("reading", path):
+            return msgspec.msgpack.decode(read_file(path), type=Packages) if path.exists() else NO_PACKAGES
+    except (msgspec.DecodeError, ValueError) as error:
+        raise StoreCorrupt(f"{path} is damaged.", hint="Pass your model's package again (--package).") from error
+
+
+def create_site(folder: RunFolder, draft: Draft) -> Path:
+    """Save the options in the node's folder, write the whole site, and return its path."""
+    config = draft.config
+    path = get_site_path(folder, config)
+    if draft.release is not None:
+        config = replace(config, systems=tuple(draft.release.index.builds))
+    elif not has_installer(path):
+        config = replace(config, systems=())
+    # The options come first, so that `spikemesh site` can finish the work after a failure.
+    write_site_config(folder.path, config)
+    if draft.packages.wheels:
+        write_file_atomic(folder.path / SAVED_PACKAGES, msgspec.msgpack.encode(draft.packages))
+
+    with os_errors("creating", path):
+        path.mkdir(parents=True, exist_ok=True)
+    if draft.release is not None:
+        extras = ["hf"] if folder.read_genesis().architecture == "transformers" else []
+        with write_folder_atomic(path / INSTALLER) as installer:
+            write_installer(installer, draft.release, draft.packages, extras)
+    refresh_site(folder, is_running=folder.is_running)
+    return path
+
+
+def has_installer(site: Path) -> bool:
+    return (site / INSTALLER / RELEASE_INDEX).is_file()
+
+
+def refresh_site(folder: RunFolder, *, is_running: bool) -> Path | None:
+    """Rewrite the page and the ticket, and return the site's path. Return None if the node has no site."""
+    config = read_site_config(folder.path)
+    if config is None:
+        return None
+    path = get_site_path(folder, config)
+    # An upload of only a new page would delete the installer from the host.
+    if not path.is_dir() or (config.systems and not has_installer(path)):
+        hint = f"Write it again with `spikemesh site {quote_path(folder.path)}`."
+        raise SpikemeshError(f"the site {path} is missing or incomplete.", hint=hint)
+    ticket = get_public_ticket(folder)
+    page = render_public_page(folder, config, ticket, is_running=is_running)
+    write_file_atomic(path / TICKET_NAME, f"{ticket}\n".encode())
+    write_file_atomic(path / PAGE, page.encode())
+    return path
+
+
+@contextlib.contextmanager
+def keep_site_current(folder: RunFolder, show: Listener) -> Iterator[Listener]:
+    """Yield a listener for the node's events. Refresh the site from the node's start on, and once more at the end.
+
+    A failure does not stop the node. It is logged and passed to `show`, unless the last attempt had the same one.
+    """
+    stopping = threading.Event()
+    last_failure = None
+
+    def refresh(*, is_running: bool) -> None:
+        nonlocal last_failure
+        failure = None
+        try:
+            refresh_site(folder, is_running=is_running)
+        except (SpikemeshError, OSError) as error:
+            failure = Notice.failure(Code.RECORDING_FAILED, "write the site", error)
+        if failure is not None and failure != last_failure:
+            log_event(folder.path, failure)
+            show(failure)
+        last_failure = failure
+
+    def repeat() -> None:
+        start_s = time.monotonic()
+        period_s = MIN_PERIOD_S
+        while not stopping.wait(period_s):
+            refresh(is_running=True)
+            period_s = min(MAX_PERIOD_S, MIN_PERIOD_S + PERIOD_PER_UPTIME * (time.monotonic() - start_s))
+        refresh(is_running=False)
+
+    thread = threading.Thread(target=repeat, name="spikemesh site", daemon=True)
+
+    def listen(event: Notice) -> None:
+        # Until the node has started, the folder may belong to another process, which writes the site itself.
+        if event.code == Code.NODE_STARTED and not thread.is_alive():
+            thread.start()
+        elif event.code == Code.NODE_STOPPED:  # After a signal, the process exits without leaving the block.
+            stop()
+
+    def stop() -> None:
+        stopping.set()
+        if thread.is_alive():
+            thread.join()
+
+    try:
+        yield listen
+    finally:
+        stop()
