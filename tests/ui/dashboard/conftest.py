@@ -21,6 +21,8 @@ __all__ = ["default_signals", "lab", "lab_works", "run", "text"]
 
 HOSTILE_NAME = "<script>hacked=1</script><img>"
 NUM_ROUNDS = 4
+FAKE_HOST = "host.test"
+"""A test may answer the browser's requests to this host itself."""
 
 expect.set_options(timeout=1000 * HANG_S)
 
@@ -36,7 +38,7 @@ def page() -> Iterator[Page]:
         page.set_default_timeout(1000 * HANG_S)
         page.on("pageerror", lambda error: problems.append(str(error.stack)))
         page.on("console", lambda line: problems.append(line.text) if "Security Policy" in line.text else None)
-        local = ("file:", "data:", "http://127.0.0.1:")
+        local = ("file:", "data:", "http://127.0.0.1:", f"http://{FAKE_HOST}/", f"https://{FAKE_HOST}/")
         page.on("request", lambda request: None if request.url.startswith(local) else problems.append(request.url))
         yield page
         assert page.evaluate("window.hacked") is None

@@ -19,7 +19,8 @@ from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
-from spikemesh.run.monitor.statistics import ValidationPoint, write_statistics
+from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics
+from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
@@ -54,7 +55,7 @@ def count_points(page: Page, chart: str) -> list[int]:
 
 def check_accessibility(page: Page) -> None:
     """Run axe-core at desktop and phone width, in light and dark."""
-    for width, scheme in ((390, "dark"), (1280, "light")):
+    for width, scheme in ((360, "dark"), (1280, "light")):
         page.set_viewport_size({"width": width, "height": 900})
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
@@ -69,6 +70,7 @@ def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, 
     assert get_fact(page, "Digest").inner_text() == spikemesh.open(finished_run).statistics().digest[:10]
     cells = page.locator("#members td").all_inner_texts()
     assert cells[0].startswith(HOSTILE_NAME) and cells[1:5] == ["sealer", "100.0 %", str(NUM_ROUNDS), "2.05K"]
+    assert "this node" not in page.inner_text("#sealers"), "its name already says so"
     assert page.locator("#sample").inner_text() and page.locator("#layers canvas").count() > 1
     assert page.locator("img").count() == 0
     check_accessibility(page)
@@ -123,6 +125,11 @@ def test_page_and_report_show_the_validation_curve(page: Page, finished_run: Pat
         expect(page.locator("#validation")).to_be_hidden()
         write_statistics(folder, replace(stats, validation_curve=curve))
         expect(page.locator("#validation canvas")).to_be_visible()
+        changes = tuple(SettingsChange(number=n, num_tokens=8, text=f"change {n}") for n in (1, 2))
+        write_statistics(folder, replace(stats, validation_curve=curve, changes=changes))
+        expect(page.locator("#changes li")).to_contain_text(["change 1", "change 2"])
+        expect(page.locator("#validation .mark")).to_have_text(["2", ""])
+        assert page.evaluate("charts.validation.plot.scales.x.max") == 8
     write_report(folder, tmp_path / "run.html", with_sample=False)
     page.goto((tmp_path / "run.html").as_uri())
     expect(get_fact(page, "Validation loss")).to_contain_text("2.250")
@@ -147,6 +154,27 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         expect(page.locator("#summary")).to_contain_text("This node is training")
         expect(get_fact(page, "Spike rate")).to_have_text("0.0930")
         expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
+
+
+def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
+    guest = GuestStatistics(num_submitted=3, num_pending=1, num_unused=2, credit_in_s=40.0)
+    pooling = PoolingStatistics(num_pools=7, round_s=300.0, round_left_s=20.0, num_places=5, num_placed=4, num_waiting=3)
+    write_statistics(tmp_path, replace(make_statistics(), guest=guest, pooling=pooling))
+    shutil.copy(finished_run / "members.json", tmp_path)
+    with serve_dashboard(tmp_path) as url:
+        with folder_lock(tmp_path):
+            page.goto(url)
+            expect(get_fact(page, "Next credit")).to_contain_text("within 40 s")
+            expect(get_fact(page, "Lost or rejected")).to_have_text("2")
+            expect(get_fact(page, "Round")).to_have_text("5 min ends in 20 s")
+            expect(get_fact(page, "Pools published")).to_have_text("7")
+            expect(get_fact(page, "Places taken")).to_have_text("4 of 5 3 waiting")
+            assert page.locator("#members td").nth(6).inner_text() == "\N{EN DASH}", "it may have lost updates"
+            labels = page.locator("dt").all_inner_texts()
+            assert len(labels) == len(set(labels))
+            check_accessibility(page)
+        expect(get_fact(page, "Next credit")).not_to_contain_text("within")
+        expect(get_fact(page, "Round")).to_have_text("5 min")
 
 
 def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, tmp_path: Path) -> None:

@@ -88,6 +88,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of its updates that are part of the model, including those in pools.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
+        num_unused: For a guest, how many of its updates were lost or rejected before the last one in a pool.
         last_time_s: Unix time of its last update, or else of its last pool, if any.
         reputation: For a guest, the moving average of its updates' scores, as the newest pool that lists it reports.
             It is near 0 for noise.
@@ -101,6 +102,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     num_tokens: int
     num_removed: int
+    num_unused: int = 0
     last_time_s: int | None
     reputation: float | None = None
     standing: Standing | None = None
@@ -160,6 +162,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
         num_updates=credit.num_updates,
         num_tokens=credit.num_tokens,
         num_removed=sum(tally.num_removed for tally in tallies),
+        num_unused=0 if entry is None else records.count_unused(key),
         last_time_s=None if signed is None else signed.time_s,
         reputation=None if entry is None else entry.reputation,
         standing=None if entry is None else _find_standing(entry, was_established=was_established),

@@ -55,7 +55,7 @@ class Recorder:
             with self._logging_errors("the TensorBoard log", "warning"):
                 self._tensorboard = TensorBoardWriter(decode_path(session.config.tensorboard))
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
-        self._unused_before = Counter(self._member_list.num_unused)
+        self._refused_before = Counter(self._member_list.num_refused)
         self._listed_digest = b""  # These two hashes identify the records and the model that were last saved.
         self._sampled_digest = b""
 
@@ -93,13 +93,14 @@ class Recorder:
         """Return a list that lacks only the members. This reads state that only the event loop may touch."""
         node = self._node
         stats = self._get_statistics()
-        unused = Counter({stats.id: stats.worker.num_unpublished if stats.worker else 0})
-        if stats.guest is not None:
-            unused[stats.id] += stats.guest.num_unused
+        refused = Counter({stats.id: stats.worker.num_unpublished if stats.worker else 0})
         screened = () if stats.pooling is None else stats.pooling.screened
-        unused.update({guest.id: guest.num_rejected for guest in screened})
+        refused.update({guest.id: guest.num_rejected for guest in screened})
+        num_refused = dict((self._refused_before + refused).most_common(256))
+        own_unused = Counter({stats.id: stats.guest.num_unused if stats.guest else 0})
         return MemberList(
-            num_unused=dict((self._unused_before + unused).most_common(256)),
+            num_refused=num_refused,
+            num_unused=dict(Counter(num_refused) + own_unused),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
         )
 

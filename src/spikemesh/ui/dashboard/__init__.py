@@ -6,7 +6,7 @@ so its cost does not grow with the run, and it also works while the node is stop
     state: Reads those files, and turns them into the JSON that the page displays.
     page: Assembles one HTML document from `static/`.
     report: Embeds the state in that document.
-    public: Keeps another static page up to date, with which a public run recruits volunteers.
+    public: Renders another static page, with which a public run recruits volunteers.
     server: Streams changes of the state as server-sent events, and serves Prometheus metrics.
 """
 

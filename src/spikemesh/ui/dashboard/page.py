@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import html
 from importlib import resources
 from string import Template
 
@@ -20,8 +21,10 @@ PAGES = {
 """The template, the scripts and the styles of each page."""
 
 
-def render_page(state: State | None = None, name: str = "dashboard") -> str:
+def render_page(state: State | None = None, name: str = "dashboard", **texts: str) -> str:
     """Return the page with `state` embedded. Without a state, the page subscribes to `events` for it.
+
+    `texts` fill further fields of the template, for readers that run no script, such as link previews.
 
     The content security policy allows only the page's own script and style. Markup in a peer's name therefore could not
     run or load anything, even if the script inserted it as HTML.
@@ -36,7 +39,8 @@ def render_page(state: State | None = None, name: str = "dashboard") -> str:
     )
     # HTML ends a script element at `</script>`, even inside a JSON string.
     data = msgspec.json.encode(state).decode().replace("<", "\\u003c")
-    return Template(_read_asset(template)).substitute(policy=policy, style=style, script=script, state=data)
+    escaped = {field: html.escape(text) for field, text in texts.items()}
+    return Template(_read_asset(template)).substitute(escaped, policy=policy, style=style, script=script, state=data)
 
 
 def _read_asset(name: str) -> str:

@@ -3,7 +3,7 @@
 The server streams this state to the live page, and a report embeds it. It is a JSON object with six sections:
 
     node: The node's health and statistics (`NodeSection`).
-    validation_curve: The pairs of tokens and validation loss that sealers have signed.
+    validation_curve: The losses that sealers have signed, and the admin's changes (`CurveSection`).
     metrics_log: Samples of the statistics over time, for the charts.
     member_list: The table of members, and the names of peers.
     model: Text that the merged model has generated.
@@ -19,7 +19,7 @@ import contextlib
 import datetime
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -32,7 +32,7 @@ from spikemesh.run.monitor.health import describe_contact, diagnose, find_notice
 from spikemesh.run.monitor.members import MemberList, read_json
 from spikemesh.run.monitor.metrics_log import decode_lines, read_metrics_log
 from spikemesh.run.monitor.model_sample import ModelSample
-from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics
+from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics, SettingsChange, ValidationPoint
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.system.files import open_reader
@@ -98,12 +98,26 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     eta_s: float | None = None
     tokens_per_s: float | None = None
     bytes_per_s: float | None = None
-    used_share: float | None = None
-    """On a sealer, the share of its guests' recent updates that it has used."""
+    guest: dict[str, float] | None = None
+    """On a guest, the numeric fields of `GuestStatistics`."""
+    pooling: dict[str, float] | None = None
+    """On a sealer of a public run, the numeric fields of `PoolingStatistics`."""
     metrics: dict[str, float] = {}
     """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
     """The numeric fields of `NodeStatistics`, by name."""
+
+
+class CurveSection(msgspec.Struct, frozen=True):
+    """The validation curve, and the changes of the run's settings that are marked on it."""
+
+    points: tuple[tuple[int, float], ...] = ()
+    """Pairs of tokens and bits per byte."""
+    changes: tuple[SettingsChange, ...] = ()
+
+    @classmethod
+    def build(cls, points: Iterable[ValidationPoint], changes: tuple[SettingsChange, ...]) -> CurveSection:
+        return cls(tuple((point.num_tokens, point.bits_per_byte) for point in points), changes)
 
 
 class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,9 +146,9 @@ class StateReader:
     def read(self) -> State:
         stats = self.read_statistics()
         is_running = is_locked(self.folder)
-        points = () if stats is None else stats.validation_curve
+        curve = CurveSection() if stats is None else CurveSection.build(stats.validation_curve, stats.changes)
         sections: State = {
-            "validation_curve": [(point.num_tokens, point.bits_per_byte) for point in points],
+            "validation_curve": curve,
             "metrics_log": self._read_cached(metrics_log.FILE_NAME, lambda _: read_metrics_log(self.folder)),
             "member_list": self._read_cached(members.FILE_NAME, _read_member_list),
             "model": self._read_cached(model_sample.FILE_NAME, lambda path: clean_sample(read_json(path, ModelSample))),
@@ -190,13 +204,12 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
 
     sealers = []
     for contact in stats.sealing.contacts:
-        state = describe_contact(contact, stats.id, is_running=is_running)
+        # The page already marks this node's name.
+        state = "" if contact.id == stats.id else describe_contact(contact, stats.id, is_running=is_running)
         sealers.append(SealerRow(id=contact.id[:ID_DIGITS], name=sanitize_line(contact.name), state=state))
 
-    # Numbers need no sanitizing, so a new numeric field reaches the page without a change here.
-    fields = msgspec.structs.asdict(stats)
-    del fields["time_s"]  # It always changes, so an idle node's section would be sent again and again.
-    numbers = {name: value for name, value in fields.items() if type(value) in (int, float)}
+    numbers = _select_numbers(stats)
+    del numbers["time_s"]  # It always changes, so an idle node's section would be sent again and again.
 
     return NodeSection(
         health=_prepare_notice(health),
@@ -218,10 +231,17 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         eta_s=training.eta_s if training else None,
         tokens_per_s=training.tokens_per_s if training else None,
         bytes_per_s=training.bytes_per_s if training else None,
-        used_share=stats.pooling.used_share if stats.pooling else None,
+        guest=_select_numbers(stats.guest) if stats.guest else None,
+        pooling=_select_numbers(stats.pooling) if stats.pooling else None,
         metrics=training.metrics if training else {},
         numbers=numbers,
     )
+
+
+def _select_numbers(statistics: msgspec.Struct) -> dict[str, float]:
+    """Numbers need no sanitizing, so a new numeric field reaches the page without a change here."""
+    fields = msgspec.structs.asdict(statistics)
+    return {name: value for name, value in fields.items() if type(value) in (int, float)}
 
 
 def _read_member_list(path: Path) -> State:
@@ -234,7 +254,7 @@ def _read_member_list(path: Path) -> State:
             num_updates=member.num_updates,
             num_tokens=member.num_tokens,
             num_removed=member.num_removed,
-            num_unused=saved.num_unused.get(member.key, 0),
+            num_unused=max(member.num_unused, saved.num_unused.get(member.key, 0)),
             last_time_s=member.last_time_s,
         )
         for member in saved.members

@@ -1,6 +1,7 @@
 // Line charts (uPlot), the bands that show agreement, and spike rasters.
 
 const CHART_HEIGHT = 200;
+const MARK_LABEL_WIDTH = 22;
 const DIGEST_COLORS = ["orange", "purple", "teal", "pink"];
 
 /** Return a y range that ignores the first tenth of the points, where a new model's loss would flatten the rest. */
@@ -12,11 +13,13 @@ function rangeAfterStart(plot, min, max) {
 
 /** A uPlot chart that follows the width of its container and the color scheme. */
 class LineChart {
-  constructor(id, { xLabel, isTime, series, formatY, formatTick, tickWidth, cropsStart }) {
+  constructor(id, { xLabel, isTime, series, formatY, formatTick, tickWidth, cropsStart, rangeX, hooks = {} }) {
     const container = byId(id);
     const line = { stroke: () => cssColor("line"), width: 1 };
     const axis = { stroke: () => cssColor("muted"), grid: line, ticks: line, font: "12px system-ui, sans-serif" };
-    const ticks = (format) => (_, values) => values.map(format);
+    // In a narrow range, rounding gives neighboring ticks the same label.
+    const ticks = (format) => (_, values) =>
+      values.map(format).map((label, index, labels) => (label === labels[index - 1] ? "" : label));
     const formatX = isTime ? formatTime : formatCount;
     // Away from the pointer, the legend shows the latest value.
     const legend = (format) => (plot, value, index, point) =>
@@ -25,7 +28,8 @@ class LineChart {
       width: container.clientWidth,
       height: CHART_HEIGHT,
       padding: [8, 24, 0, 0],
-      scales: { x: { time: isTime }, y: cropsStart ? { range: rangeAfterStart } : {} },
+      scales: { x: { time: isTime, range: rangeX }, y: cropsStart ? { range: rangeAfterStart } : {} },
+      hooks,
       cursor: { drag: { x: false, y: false }, y: false },
       legend: { markers: { width: 0, fill: (_, index) => (index ? cssColor(series[index - 1].color) : null) } },
       axes: [
@@ -66,9 +70,50 @@ const lossChart = {
   formatTick: (value) => String(Number(value.toPrecision(4))),
 };
 
-function makeValidationChart() {
-  const series = [{ label: "validation", color: "blue", width: 2, hasMarkers: true }];
-  return new LineChart("validation", { ...lossChart, series, cropsStart: false, xLabel: "tokens", isTime: false });
+/** The validation curve, with a numbered line for each change of the run's settings, and the list of those changes. */
+class ValidationChart {
+  changes = [];
+
+  constructor() {
+    this.chart = new LineChart("validation", {
+      ...lossChart,
+      series: [{ label: "validation", color: "blue", width: 2, hasMarkers: true }],
+      cropsStart: false,
+      xLabel: "tokens",
+      isTime: false,
+      // The newest change may lie beyond the last point.
+      rangeX: (_plot, _min, max) => [0, Math.max(1, max, ...this.changes.map((change) => change.num_tokens))],
+      hooks: { draw: [(plot) => this.drawMarks(plot)] },
+    });
+    this.plot = this.chart.plot;
+    this.marks = this.plot.over.appendChild(element("div", { ariaHidden: "true" }));
+  }
+
+  show({ points, changes }) {
+    this.changes = changes;
+    byId("validation-section").hidden = !points.length;
+    this.chart.show(points);
+    const items = changes.map(({ number, num_tokens: numTokens, text }) =>
+      element("li", {}, element("b", {}, number), ` Changed at ${formatCount(numTokens)} tokens: ${text}`),
+    );
+    showItems("changes", items);
+  }
+
+  drawMarks(plot) {
+    const marks = [];
+    let labeledX = Infinity;
+    // Of the changes that are too close for a label each, the newest gets one.
+    for (const change of [...this.changes].reverse()) {
+      const x = plot.valToPos(change.num_tokens, "x");
+      const mark = element("div", { className: "mark", title: change.text, style: { left: `${x}px` } });
+      if (Math.abs(labeledX - x) >= MARK_LABEL_WIDTH) {
+        mark.append(element("b", {}, change.number));
+        labeledX = x;
+      }
+      marks.push(mark);
+    }
+    this.marks.replaceChildren(...marks);
+  }
 }
 
 /** Drop the rows that a later row supersedes, because a rollback or a clock change has moved x backward. */

@@ -6,7 +6,7 @@ const RETRY_MS = 1000;
 const SILENCE_MS = 10000;
 
 const state = {
-  validation_curve: [],
+  validation_curve: { points: [], changes: [] },
   metrics_log: [],
   member_list: { members: [], peer_names: {} },
   model: null,
@@ -16,7 +16,7 @@ const view = { rangeS: Infinity, showsAllMembers: false };
 
 const formatRate = (rate) => (rate == null ? NO_VALUE : `${formatBytes(rate)}/s`);
 const charts = {
-  validation: makeValidationChart(),
+  validation: new ValidationChart(),
   byTime: new LineChart("loss-by-time", { ...lossChart, xLabel: "time", isTime: true }),
   byTokens: new LineChart("loss-by-tokens", { ...lossChart, xLabel: "tokens", isTime: false }),
   traffic: new LineChart("traffic", {
@@ -73,6 +73,37 @@ function showSealers() {
   showItems("sealers", items);
 }
 
+function showGuest() {
+  const { guest, is_running: isRunning } = state.node;
+  byId("guest-section").hidden = !guest;
+  if (!guest) return;
+  const nextCredit =
+    isRunning && guest.credit_in_s != null
+      ? [`within ${formatDuration(Math.max(1, guest.credit_in_s))}`, "if the sealer uses your update"]
+      : [NO_VALUE, "not until this node trains for a sealer"];
+  showFacts("guest", [
+    ["Your credit", formatCount(guest.num_credited_tokens), "tokens"],
+    ["Next credit", ...nextCredit],
+    ["Updates used", whole.format(guest.num_credited_updates), `of ${whole.format(guest.num_submitted)}`],
+    ["On their way", whole.format(guest.num_pending)],
+    ["Lost or rejected", whole.format(guest.num_unused)],
+  ]);
+}
+
+function showPooling() {
+  const { pooling, is_running: isRunning } = state.node;
+  byId("pooling-section").hidden = !pooling;
+  if (!pooling) return;
+  showFacts("pooling", [
+    ["Round", formatDuration(pooling.round_s), isRunning && `ends in ${formatDuration(pooling.round_left_s)}`],
+    isRunning && ["Updates queued", whole.format(pooling.num_queued), "for the next pool"],
+    ["Pools published", whole.format(pooling.num_pools)],
+    isRunning && ["Places taken", `${pooling.num_placed} of ${pooling.num_places}`, `${pooling.num_waiting} waiting`],
+    ["Guests known", whole.format(pooling.num_guests), `${whole.format(pooling.num_established)} established`],
+    pooling.num_recent && ["Work used", formatPercent(pooling.num_recent_used / pooling.num_recent), "recently"],
+  ]);
+}
+
 function showNode() {
   const { node } = state;
   const { numbers } = node; // This is empty until the node has started.
@@ -85,6 +116,8 @@ function showNode() {
   setText("hint", health.hint.replaceAll("`", ""), ...markCommands(health.hint));
   showWarnings();
   showSealers();
+  showGuest();
+  showPooling();
 
   const measured = state.metrics_log.findLast((sample) => sample.held_out_loss != null);
   const lossDetail = [
@@ -97,7 +130,7 @@ function showNode() {
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
   const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_pools ?? 0) + (numbers.num_pooled_updates ?? 0);
-  const [validatedTokens, validationLoss] = state.validation_curve.at(-1) ?? [];
+  const [validatedTokens, validationLoss] = state.validation_curve.points.at(-1) ?? [];
   showFacts("totals", [
     validatedTokens && ["Validation loss", formatLoss(validationLoss), `bpb at ${formatCount(validatedTokens)} tokens`],
     measured && [
@@ -111,7 +144,6 @@ function showNode() {
       tokensDetail.filter(Boolean).join(", "),
     ],
     ["Merged updates", whole.format(numTrainedUpdates), `${whole.format(numbers.num_own_updates ?? 0)} yours`],
-    node.used_share != null && ["Guests' work used", formatPercent(node.used_share), "recently, by this sealer"],
     node.round != null && ["Your rounds", whole.format(node.round)],
     node.tokens_per_s && ["Speed", formatCount(node.tokens_per_s), "tokens/s"],
     node.bytes_per_s && ["Text read", `${formatBytes(node.bytes_per_s)}/s`],
@@ -128,11 +160,6 @@ function showNode() {
     ["Peak memory", formatBytes(numbers.peak_rss_bytes)],
   ]);
   byId("model-section").hidden = !node.can_generate || (state.frozen_s && !state.model);
-}
-
-function showValidationCurve() {
-  byId("validation-section").hidden = !state.validation_curve.length;
-  charts.validation.show(state.validation_curve);
 }
 
 function showMetricsLog() {
@@ -226,7 +253,8 @@ function showMembers() {
       number(whole.format(member.num_updates)),
       number(formatCount(member.num_tokens)),
       problems(member.num_removed),
-      problems(member.num_unused),
+      // Another node may have lost updates of which this one cannot know yet.
+      member.num_unused || member.id === state.node.id ? problems(member.num_unused) : number(NO_VALUE),
       number(formatTime(member.last_time_s)),
     );
   });
@@ -291,7 +319,7 @@ function update({ new_samples: newSamples, ...changes }) {
   Object.assign(state, changes);
   state.metrics_log.push(...(newSamples ?? []));
   showNode();
-  if (changes.validation_curve) showValidationCurve();
+  if (changes.validation_curve) charts.validation.show(state.validation_curve);
   if (isFirst || newSamples || changes.metrics_log || changes.member_list) showMetricsLog();
   if (isFirst || changes.member_list) showMembers();
   if (isFirst || "model" in changes) showModel();

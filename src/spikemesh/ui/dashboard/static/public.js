@@ -1,21 +1,42 @@
 // Displays the state that dashboard/public.py embeds in a run's public page.
 
 const WORKERS_SHOWN = 20;
-const STALE_S = 3600; // The node writes the page every minute, but the organizer may upload it less often.
+const STALE_S = 3600; // The node writes the page every minute, but the organizer may upload it only once.
+const DAY_S = 86400;
 
-const { public: run, validation_curve: curve, sample, frozen_s: frozenS } = JSON.parse(byId("state").textContent);
+const state = JSON.parse(byId("state").textContent);
+const { about, public: run, commands, validation_curve: curve, sample, frozen_s: frozenS } = state;
 const isFinished = run.num_tokens >= run.budget_tokens;
 const longCount = new Intl.NumberFormat("en", { notation: "compact", compactDisplay: "long" });
+const dateOnly = new Intl.DateTimeFormat("en", { dateStyle: "medium" });
+const formatDate = (seconds) => dateOnly.format(1000 * seconds);
+
+/** Return a link that shows where it leads, or "" unless `url` is for HTTPS or email. */
+function makeLink(url) {
+  const address = /^(?:https:\/\/|mailto:)(.+)/.exec(url)?.[1];
+  return address ? element("a", { href: url }, address) : "";
+}
 
 function showGoal() {
-  document.title = `${run.run_name} · ${document.title}`;
   setText("run-name", run.run_name);
-  setText("verb", isFinished ? "have trained" : "are training");
+  setText("purpose", about.purpose);
+  setText("verb", isFinished ? "have trained" : "train");
   setText("kind", run.family === "spiking" ? "a spiking language model" : "a language model");
   const trainable = run.num_parameters < run.num_weights ? ` (${longCount.format(run.num_parameters)} trainable)` : "";
   setText("size", `${longCount.format(run.num_weights)} weights${trainable}`);
   const link = element("a", { href: `https://huggingface.co/datasets/${run.hub_repo}` }, run.hub_repo);
   byId("dataset").append(run.hub_repo ? link : run.dataset || "text that each volunteer brings");
+  if (about.model_url) byId("model-link").append("Get the model: ", makeLink(about.model_url));
+}
+
+function showAbout() {
+  const missing = "Not stated";
+  showFacts("about", [
+    ["Organizer", about.organizer || missing],
+    ["Contact", makeLink(about.contact_url) || missing],
+    ["License of the model", about.license || missing],
+    ["Source code", makeLink(about.source_url) || missing],
+  ]);
 }
 
 /** Return the color, the summary and the advice for the run's status. */
@@ -23,47 +44,116 @@ function describeStatus(ageS) {
   if (isFinished) {
     return ["ok", "This run has finished. Thank you!", "Nothing is left to train, unless the organizer adds more."];
   }
-  const advice = "The run may have moved on, and joining may fail. Reload the page, or ask the organizer.";
-  if (ageS > STALE_S) return ["warning", `This page has not been updated for ${formatDuration(ageS)}.`, advice];
-  if (!run.is_running) return ["warning", "The computer that updates this page has stopped.", advice];
-  return ["ok", "This run is open, and anyone can join.", ""];
+  if (ageS > STALE_S) {
+    const advice = "Since then, the run may have advanced, changed or ended. You see its current state when you join.";
+    return ["idle", `This page was written ${formatDuration(ageS)} ago.`, advice];
+  }
+  const waiting = "Whenever the run is offline or full, your computer waits, and then starts by itself.";
+  if (!run.num_tokens) return ["ok", "This run is new, and anyone can join.", waiting];
+  if (!run.is_running) return ["idle", "The organizer's computer was offline at the last update.", waiting];
+  return ["ok", "This run is open, and anyone can join.", waiting];
+}
+
+/** Return the expected end, and what it is based on. */
+function describeEnd(ageS) {
+  const { pace } = run;
+  if (!pace) return ["Unknown", "it depends on who joins"];
+  const remainingS = (run.budget_tokens - run.num_tokens) / pace.tokens_per_s - ageS;
+  // A pace says little about a time that is longer than its measurement.
+  if (remainingS < 0 || ageS > Math.max(STALE_S, pace.duration_s)) return ["Unknown", "the estimate is out of date"];
+  const basis = `at the pace measured over ${formatDuration(pace.duration_s)}`;
+  if (remainingS > 365 * DAY_S) return ["In over a year", basis];
+  if (remainingS < 2 * DAY_S) return [`In ${formatDuration(remainingS)}`, basis];
+  return [formatDate(frozenS + ageS + remainingS), basis];
 }
 
 function showProgress() {
-  const [color, summary, advice] = describeStatus(Date.now() / 1000 - frozenS);
+  const ageS = Math.max(0, Date.now() / 1000 - frozenS);
+  const [color, summary, advice] = describeStatus(ageS);
   byId("health").style.setProperty("--level", `var(--${color})`);
   setText("summary", summary);
   setText("hint", advice);
+
+  // A page that was uploaded only before the start must not report 0 % forever.
+  const hasBegun = run.num_tokens > 0;
   const fraction = Math.min(1, run.num_tokens / run.budget_tokens);
   byId("progress").value = fraction;
-  const banned = run.num_banned_tokens ? `plus ${formatCount(run.num_banned_tokens)} from banned keys` : undefined;
+  byId("progress").hidden = !hasBegun;
+  const budget = `${formatCount(run.budget_tokens)} tokens`;
+  const banned = run.num_banned_tokens ? `, plus ${formatCount(run.num_banned_tokens)} from banned keys` : "";
   showFacts("totals", [
-    ["Progress", formatPercent(fraction)],
-    ["Tokens trained", `${formatCount(run.num_tokens)} of ${formatCount(run.budget_tokens)}`, banned],
-    ["Volunteers so far", whole.format(run.workers.length + run.num_other_workers)],
-    ["Updated", formatTime(frozenS)],
+    !hasBegun && ["Goal", budget, "pieces of text to learn from"],
+    hasBegun && ["Progress", formatPercent(fraction), `${formatCount(run.num_tokens)} of ${budget}${banned}`],
+    hasBegun && ["Volunteers so far", whole.format(run.workers.length + run.num_other_workers)],
+    !isFinished && ["Expected end", ...describeEnd(ageS)],
+    ["As of", formatDate(frozenS), clockTime.format(1000 * frozenS)],
   ]);
 }
 
-function showCommands() {
+/**
+ * Return the URL of the folder that holds this page, or "" if it must not be part of a command.
+ *
+ * Some hosts serve the page at any path, so whoever has written the link to it chooses that path.
+ */
+function findSiteUrl() {
+  const folder = location.pathname.replace(/\/(index|[^/]*\.html)?$/, "");
+  const url = `${location.origin}${folder}/`;
+  return new RegExp(`^(?:${commands.url_pattern})$`).test(url) ? url : "";
+}
+
+/** Say why the page offers no installer, or return "" if it offers one. */
+function explainMissingInstaller(siteUrl) {
+  if (!commands.systems.length) return "This run has no installer. Ask the organizer how to install spikemesh.";
+  if (siteUrl) return "";
+  if (location.protocol === "file:") return "This is a preview. The install command appears once the page is uploaded.";
+  if (location.protocol !== "https:") return "Installing over HTTP is not safe. Open this page with https:// instead.";
+  return "This page's address has characters that are not safe in a command. Ask the organizer for the right link.";
+}
+
+function detectSystem() {
   const { userAgent } = navigator;
-  const ownSystem = /Windows/.test(userAgent) ? "Windows" : /Mac/.test(userAgent) ? "macOS" : "Linux";
-  for (const [system, command] of Object.entries(run.install_commands)) {
-    const input = element("input", { type: "radio", name: "system", checked: system === ownSystem });
+  if (/Android|iPhone|iPad/.test(userAgent)) return "phones and tablets";
+  if (/Windows/.test(userAgent)) return "Windows";
+  return /Mac/.test(userAgent) ? "macOS" : "Linux";
+}
+
+function showInstallCommand(siteUrl) {
+  const explanation = explainMissingInstaller(siteUrl);
+  if (explanation) {
+    setText("join-title", "Join the run");
+    setText("install-note", explanation);
+    byId("install-step").hidden = true;
+    byId("systems").hidden = true;
+    return;
+  }
+  const ownSystem = commands.systems.find(({ name }) => name === detectSystem());
+  if (!ownSystem) setText("install-note", `This run has no installer for ${detectSystem()}.`);
+  const selected = ownSystem ?? commands.systems[0];
+  for (const system of commands.systems) {
+    const isWindows = system.name === "Windows";
+    const input = element("input", { type: "radio", name: "system", checked: system === selected });
     input.onchange = () => {
-      setText("install", command);
-      setText("terminal", system === "Windows" ? "cmd or PowerShell" : "a terminal");
+      setText("install", system.command.replaceAll(commands.url_placeholder, siteUrl));
+      setText("terminal", isWindows ? "cmd or PowerShell" : "a terminal");
+      setText("hardware", system.hardware.join(" or "));
+      byId("script").href = `${siteUrl}install/install.${isWindows ? "cmd" : "sh"}.txt`;
     };
-    byId("systems").append(element("label", {}, input, system));
+    byId("systems").append(element("label", {}, input, system.name));
     if (input.checked) input.onchange();
   }
-  setText("join", run.join_command);
+}
+
+function showCommands() {
+  const siteUrl = findSiteUrl();
+  showInstallCommand(siteUrl);
+  const options = commands.join_options;
+  setText("join", ["spikemesh", "join", siteUrl || commands.ticket, ...options].join(" "));
   const notes = Object.entries({
     "--data": "Replace YOUR_TEXT with a file or folder. The model can repeat that text, so use nothing private.",
     "--allow-private-addresses": "--allow-private-addresses lets the run read servers in your own network.",
     "--hub-token-for": "The dataset needs a login, so the command uses your Hugging Face token for it.",
   });
-  setText("options-note", notes.flatMap(([flag, note]) => (run.join_command.includes(flag) ? [note] : [])).join(" "));
+  setText("options-note", notes.flatMap(([flag, note]) => (options.includes(flag) ? [note] : [])).join(" "));
   for (const button of document.querySelectorAll(".command button")) {
     button.onclick = () => {
       getSelection().selectAllChildren(button.previousElementSibling);
@@ -77,6 +167,8 @@ function showCommands() {
 function showUsage() {
   const { usage } = run;
   setText("device", usage.gpu_bytes ? "NVIDIA graphics card, or else your processor," : "processor");
+  setText("usage-date", formatDate(frozenS));
+  setText("consent", `${whole.format(100 * (run.consent_ratio - 1))} %`);
   showFacts("usage", [
     usage.gpu_bytes && ["GPU memory", formatBytes(usage.gpu_bytes), "or more"],
     ["Memory", formatBytes(usage.memory_bytes), "or more"],
@@ -97,11 +189,14 @@ function showWorkers(limit) {
   setText("all-workers", `Show all ${run.workers.length}`);
   const others = run.num_other_workers ? `And ${whole.format(run.num_other_workers)} more. ` : "";
   const note = `${others}Volunteers report their own names and tokens. Newcomers appear after some useful updates.`;
-  setText("workers-note", items.length ? note : "Nobody yet. You can be the first.");
+  setText("workers-note", note);
+  byId("workers-section").hidden = !items.length;
 }
 
 showGoal();
+showAbout();
 showProgress();
+setInterval(showProgress, 60_000); // The page also ages in an open tab.
 showCommands();
 showUsage();
 showWorkers(WORKERS_SHOWN);
@@ -110,7 +205,6 @@ byId("join-section").hidden = isFinished;
 byId("usage-section").hidden = isFinished;
 byId("sample-section").hidden = !sample;
 setText("sample", sample);
-byId("validation-section").hidden = !curve.length;
-const chart = makeValidationChart();
+const chart = new ValidationChart();
 chart.show(curve);
 matchMedia("(prefers-color-scheme: dark)").onchange = () => chart.show(curve);

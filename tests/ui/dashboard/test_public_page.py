@@ -1,0 +1,204 @@
+"""What the public page tells a stranger, at any URL and at any age."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from playwright.sync_api import Page, expect
+
+import spikemesh
+from spikemesh.run.config.site_config import About, SiteConfig
+from spikemesh.run.costs.usage import DAY_S
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.metrics_log import Sample
+from spikemesh.ui.dashboard.page import render_page
+from spikemesh.ui.dashboard.public import SYSTEMS, measure_pace, render_public_page
+from spikemesh.utils.system.install import format_install_commands
+from tests.models import tied_family
+from tests.run.moderated import create_tiny_run
+from tests.shared import build_once
+from tests.support.dataset_server import serve_dataset
+from tests.ui.dashboard.conftest import FAKE_HOST
+from tests.ui.dashboard.test_browser import check_accessibility, get_fact
+
+URL = f"https://{FAKE_HOST}/run/"
+HOSTILE_TEXT = '"></title></script><img src=x onerror=hacked=1>$state'
+ABOUT = About(
+    organizer="Ada",
+    purpose="A model for stories.",
+    contact="ada@example.org",
+    license="MIT",
+    source_url="https://example.org/source",
+    model_url="https://example.org/model",
+)
+SITE = SiteConfig(about=ABOUT, systems=tuple(SYSTEMS))
+HOUR_S = 3600
+
+
+@pytest.fixture
+def folder(tmp_path_factory: pytest.TempPathFactory, text: Path, tmp_path: Path) -> RunFolder:
+    """A public run with a local dataset, whose node has never started."""
+
+    def create(root: Path) -> None:
+        create_tiny_run(root / "run", text, rounds=1000, public=True, name=HOSTILE_TEXT)
+
+    original = build_once(tmp_path_factory, "new-public-run", create) / "run"
+    return RunFolder(Path(shutil.copytree(original, tmp_path / "run")))
+
+
+def render(folder: RunFolder, **options: Any) -> str:
+    return render_public_page(folder, replace(SITE, **options), "TICKET", is_running=False)
+
+
+def parse_state(html: str) -> Any:
+    (text,) = re.findall(r'<script type="application/json" id="state">(.*?)</script>', html)
+    return json.loads(text)
+
+
+def show(page: Page, html: str, url: str = URL) -> None:
+    """Open `html` as if a host served it at every path."""
+    page.route("**/*", lambda route: route.fulfill(body=html, content_type="text/html"))
+    page.goto(url)
+    assert not re.search("NaN|undefined|null", page.inner_text("body"))
+
+
+def show_state(page: Page, state: Any, **changes: Any) -> None:
+    state["public"].update(changes)
+    show(page, render_page(state, "public", title="Title", description=""))
+
+
+@pytest.mark.long
+def test_page_is_complete_before_the_node_has_run(page: Page, folder: RunFolder) -> None:
+    requests: list[str] = []
+    page.on("request", lambda request: requests.append(request.url))
+    show(page, render(folder))
+    assert "anyone can join" in page.inner_text("#summary") and "%" not in page.inner_text("#health")
+    assert page.inner_text("#purpose") == ABOUT.purpose
+    assert page.locator("#about dd").all_inner_texts() == ["Ada", ABOUT.contact, "MIT", "example.org/source"]
+    links = page.evaluate("[...document.links].map(link => link.href)")
+    assert {ABOUT.model_url, ABOUT.source_url, "mailto:ada@example.org"} <= set(links)
+    for system, command in format_install_commands(f"{URL}install").items():
+        page.get_by_text(system, exact=True).click()
+        assert page.inner_text("#install") == command
+    page.locator("#join + button").click()
+    assert page.evaluate("String(getSelection())") == f"spikemesh join {URL} --data YOUR_TEXT"
+    assert requests == [URL]
+
+    show(page, render(folder, systems=("Darwin-arm64",)))
+    assert page.locator("#systems label").all_inner_texts() == ["macOS"]
+    assert page.inner_text("#hardware") == "Apple silicon"
+    show(page, render(folder, systems=(), about=About()))
+    assert page.is_hidden("#install") and "no installer" in page.inner_text("#install-note")
+    assert page.locator("#about dd").all_inner_texts() == 4 * ["Not stated"]
+
+
+@pytest.mark.long
+def test_only_a_safe_url_becomes_part_of_a_command(page: Page, folder: RunFolder, tmp_path: Path) -> None:
+    html = render(folder)
+    for suffix in ("", "/", "/index.html", "/index", "/?a=;evil#;evil"):
+        show(page, html, URL.rstrip("/") + suffix)
+        assert page.inner_text("#join").split()[2] == URL and "evil" not in page.inner_text("body")
+
+    (tmp_path / "index.html").write_text(html, "utf-8")
+    unsafe = {f"{URL}{path}/": "not safe in a command" for path in ("x;evil;", "$(evil)", "&evil", "%0Aevil", "'evil")}
+    unsafe[f"http://{FAKE_HOST}/"] = "https://"
+    unsafe[(tmp_path / "index.html").as_uri()] = "preview"
+    for url, explanation in unsafe.items():
+        show(page, html, url)
+        assert explanation in page.inner_text("#install-note") and page.is_hidden("#install")
+        assert page.inner_text("#join").split()[2] == "TICKET" and "evil" not in page.inner_text("body")
+
+
+@pytest.mark.long
+def test_hostile_text_stays_text_and_fits_a_phone(page: Page, folder: RunFolder) -> None:
+    long_text = HOSTILE_TEXT + 300 * "W"
+    about = About(organizer=long_text, purpose=long_text, license=long_text, model_url=URL + 300 * "w")
+    sample = {"digest": "", "num_updates": 1, "text": f"{HOSTILE_TEXT}\u202e", "layers": []}
+    (folder.path / "model_sample.json").write_text(json.dumps(sample))
+    html = render(folder, about=about)
+    assert "<img" not in html and '<meta property="og:title" content="Help train &quot;&gt;' in html
+    show(page, html)
+    assert page.title() == f"Help train {HOSTILE_TEXT}" and page.inner_text("#sample") == f"{HOSTILE_TEXT}\ufffd"
+    assert page.get_attribute("[property='og:description']", "content") == f"{long_text} (Organized by {long_text})"
+    assert parse_state(render(folder, has_sample=False))["sample"] == ""
+
+    state = parse_state(html)
+    state["about"]["source_url"] = "javascript:hacked=1"
+    change = {"number": 1, "num_tokens": 2, "text": "new dataset"}
+    state["validation_curve"] = {"points": [(1, 8), (3, 4)], "changes": [change]}
+    show_state(page, state, num_tokens=3, workers=[{"name": long_text, "key": "ab", "num_tokens": 3}])
+    assert get_fact(page, "Source code").inner_text() == "Not stated" and page.locator("img").count() == 0
+    expect(page.locator("#workers bdi")).to_have_text([long_text])
+    expect(page.locator("#validation .mark")).to_be_visible()
+    check_accessibility(page)
+
+
+@pytest.mark.long
+def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFolder) -> None:
+    state = parse_state(render(folder))
+    pace = {"tokens_per_s": 1, "duration_s": 2 * HOUR_S}
+    page.clock.set_fixed_time(state["frozen_s"])
+    show_state(page, state, is_running=True, num_tokens=HOUR_S, budget_tokens=11 * HOUR_S, pace=pace)
+    assert "is open" in page.inner_text("#summary") and "In 10 h" in get_fact(page, "Expected end").inner_text()
+    for age_s, age in ((3 * HOUR_S, "3 h"), (3 * DAY_S, "3 d")):
+        page.clock.set_fixed_time(state["frozen_s"] + age_s)
+        page.reload()
+        assert page.inner_text("#summary") == f"This page was written {age} ago."
+        assert "Unknown" in get_fact(page, "Expected end").inner_text() and page.is_visible("#join")
+
+    show_state(page, state, budget_tokens=HOUR_S)
+    assert "has finished" in page.inner_text("#summary") and "have trained" in page.inner_text("header")
+    assert page.is_hidden("#join")
+
+
+@pytest.mark.long
+def test_page_follows_steering(folder: RunFolder, text: Path) -> None:
+    first = parse_state(render(folder))
+    run = spikemesh.open(folder.path)
+    run.steer(tokens="25B")
+    raised = parse_state(render(folder))["public"]
+    assert raised["budget_tokens"] == 25 * 10**9
+    assert raised["usage"] == first["public"]["usage"], "the costs were already those of a whole day"
+
+    with serve_dataset({"a.txt": b"".join(map(Path.read_bytes, sorted(text.iterdir())))}) as server:
+        run.steer(round_s=300, data=server.get_url("a.txt"))
+    last = parse_state(render(folder))
+    assert last["public"]["usage"]["upload_bytes"] < raised["usage"]["upload_bytes"]
+    assert "127.0.0.1" in last["public"]["dataset"]
+    assert last["commands"]["join_options"] == ["--allow-private-addresses"]
+    assert [change["has_new_dataset"] for change in last["validation_curve"]["changes"]] == [False, True]
+
+
+@pytest.mark.long
+def test_page_of_another_family_claims_no_spikes(page: Page, text: Path, tmp_path: Path) -> None:
+    run = spikemesh.create(tmp_path / "other", model=tied_family.__file__, data=text, public=True)
+    show(page, render(RunFolder(run.path)))
+    shown = page.inner_text("body")
+    assert "a language model" in shown and not re.search("spiking|trainable", shown + page.title())
+
+
+def measure_tokens_per_hour(tokens_by_hour: Iterable[tuple[int, int]], now_hour: int) -> float | None:
+    empty = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
+    samples = [replace(empty, time_s=hour * HOUR_S, num_tokens=tokens) for hour, tokens in tokens_by_hour]
+    pace = measure_pace(samples, now_hour * HOUR_S)
+    return None if pace is None else round(pace.tokens_per_s * HOUR_S, 6)
+
+
+def test_pace_includes_the_nights_of_a_sealer() -> None:
+    eight_hours_a_day = [(24 * day + hour, 30 * (8 * day + hour)) for day in range(20) for hour in range(9)]
+    assert measure_tokens_per_hour(eight_hours_a_day, 20 * 24) == 10
+    assert measure_tokens_per_hour(eight_hours_a_day, 30 * 24) is None
+
+
+def test_pace_ignores_catching_up_and_rollbacks() -> None:
+    assert measure_tokens_per_hour([], 1) is None
+    assert measure_tokens_per_hour([(0, 0), (5, 9000), (6, 9020)], 7) == 10
+    assert measure_tokens_per_hour([(0, 500), (1, 520), (2, 100), (3, 120)], 4) == 10
+    assert measure_tokens_per_hour([(5, 10), (6, 20)], 5) is None, "the clock was set back"
