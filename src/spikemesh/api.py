@@ -176,7 +176,8 @@ def join(
     """Start a node in a background thread and take part in a run.
 
     The call returns as soon as the node is listening. Use `Run.wait` to wait for training to finish and `Run.leave` to
-    stop the node. Joining the same folder again resumes where the node stopped.
+    stop the node. Joining the same folder again resumes where the node stopped. A new node of a public run first waits
+    until a sealer is online, which Ctrl-C or `spikemesh stop` interrupts.
 
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.
@@ -188,8 +189,8 @@ def join(
     setting works best in threads that start later, so call `join` before starting other threads.
 
     Args:
-        run: A ticket, or a run that you created or joined before (its `Run` or its folder).
-        folder: The folder for the node when `run` is a ticket. The default is in your data folder, as for
+        run: A ticket, the URL of a public run's page, or a run that you have already (its `Run` or its folder).
+        folder: The folder for the node when `run` is a ticket or URL. The default is in your data folder, as for
             `spikemesh join`.
         data: Your own dataset to train on, in any form that `create` takes. The default is the run's dataset. A run
             that was created from local files has none.
@@ -222,7 +223,7 @@ def join(
         TicketError: If `run` is neither a valid ticket nor a run's folder.
         DataError: If the dataset is missing or too small, or if the saved `data` path now holds a different dataset.
         StoreBusy: If a node is already running in the folder.
-        PeerUnreachable: If the run cannot be downloaded from the ticket's peer or buckets.
+        PeerUnreachable: If a private run cannot be downloaded from the ticket's peer or buckets.
         ValueError: If an option is unknown or invalid.
 
     Example:

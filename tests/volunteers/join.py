@@ -98,8 +98,11 @@ class FakeTrainer(NumpyTrainer):
             hook.after_step(self.train_step(hook.progress))
 
 
-def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> RunFolder:
-    """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`."""
+def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0, **fields: Any) -> RunFolder:
+    """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`.
+
+    `fields` are further fields of the genesis.
+    """
     folder = RunFolder(path)
     admin = Identity.generate()
     invite = admin.derive_invite(DEFAULT_INVITE)
@@ -124,6 +127,7 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0) -> Run
             tensors=(TensorSpec("w", theta0.shape, theta0.size, False),),
             init_hash=blake3(initial_weights).digest(),
             init_bytes=len(initial_weights),
+            **fields,
         )
     )
     return folder

@@ -71,7 +71,9 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
     with (
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.startup.SystemClock", VirtualClock),
+        mock.patch("spikemesh.run.join.SystemClock", VirtualClock),
         mock.patch("spikemesh.lm.worker.plan_device", lambda training, _: training),
+        mock.patch.object(TrainingSetup, "estimate_usage", lambda *_: None),
         mock.patch("spikemesh.lm.worker.make_worker", volunteer),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))

@@ -10,6 +10,8 @@ Creating and joining a run:
     session: Holds those components, and writes the node's status.
     node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
+    target: Resolves a folder, a ticket or a page's URL.
+    waiting: Waits for a public run's sealers.
     capacity: Estimates a node's disk space and memory, and refuses a run that does not fit.
     usage: Tells a volunteer what a new node will use.
     stop: Asks a node in another process to stop.

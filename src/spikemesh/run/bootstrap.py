@@ -29,16 +29,18 @@ from spikemesh.errors import (
     join_sentences,
 )
 from spikemesh.notices import Code, Notice
-from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
+from spikemesh.run.folder import Origin, RunFolder, advise_download, explain_foreign_records
 from spikemesh.swarm.clock import run_in_thread
 from spikemesh.swarm.codec import (
     DecisionsReply,
     GetDecisions,
     Hello,
     TensorFileLayout,
+    Ticket,
     Welcome,
     check_tensors,
     compute_run_id,
+    encode_ticket,
     open_vectors,
     sign_proof,
 )
@@ -64,6 +66,9 @@ Tensors = Mapping[str, Vector]
 
 DECISIONS_TIMEOUT_S = REQUEST_TIMEOUT_S + MAX_ROSTER_BYTES / MIN_BYTES_PER_S
 
+STAGGER_S = 0.5
+"""The time between asking two of a ticket's peers. Several may be offline, and each takes seconds to time out."""
+
 
 class Contact(NamedTuple):
     """The run ID from a ticket, the addresses of the peers to download the run from, and its invite and relays."""
@@ -72,21 +77,42 @@ class Contact(NamedTuple):
     peers: tuple[PeerAddress, ...]
     invite: Identity | None = None
     relays: str = ""
+    origin: Origin | None = None
+    """What the node saves of the ticket. None unless the run is public."""
 
     @property
     def dialable_peers(self) -> list[PeerAddress]:
-        """The peers that have an address. A ticket that leads only to a bucket has none."""
-        return [peer for peer in self.peers if peer.addresses or peer.relay_url]
+        """The peers that may respond. A private ticket without an address leads only to a bucket."""
+        return [peer for peer in self.peers if self.origin is not None or peer.has_route]
 
     @property
     def unreachable_hint(self) -> str:
         """What to do if no peer responds. Without an invite, the user may know nobody in the run."""
         if self.invite is None:
-            return "Try again later. If the ticket is from the run's page, reload that page and copy it again."
+            return "Try again later."
         return "Ask for a fresh ticket from a running node, or pass the run's shared folder if it has one (--bucket)."
 
 
 T = TypeVar("T")
+
+
+def make_contact(ticket: Ticket, folder: RunFolder, ticket_url: str = "") -> Contact:
+    """Return whom the node in `folder` contacts with this ticket, which may have come from a URL."""
+    invite = None if ticket.invite is None else Identity(ticket.invite)
+    peers = {peer.id: to_peer_address(peer) for peer in ticket.peers}
+    if not ticket.is_public:
+        return Contact(ticket.run_id, tuple(peers.values()), invite, ticket.relays)
+
+    text = encode_ticket(ticket.run_id, ticket.peers, relays=ticket.relays, is_public=True)
+    saved = folder.read_origin()
+    is_repeated = saved is not None and saved.ticket == text
+    if saved is not None and is_repeated:
+        ticket_url = ticket_url or saved.ticket_url
+    # A posted ticket may be months old, so the addresses that the node has learned since its first use are better.
+    for known in folder.read_peers():
+        if known.id in peers and (is_repeated or not peers[known.id].has_route):
+            peers[known.id] = known
+    return Contact(ticket.run_id, tuple(peers.values()), invite, ticket.relays, Origin(text, ticket_url))
 
 
 async def load_or_fetch_genesis(
@@ -105,7 +131,9 @@ async def load_or_fetch_genesis(
         await accept(genesis)
         return genesis
     sources = [partial(bucket.fetch_genesis, contact.run_id) for bucket in buckets]
-    sources += [partial(_fetch_genesis_from_peer, transport, peer, contact) for peer in contact.dialable_peers]
+    peers = [partial(_fetch_genesis_from_peer, transport, peer, contact) for peer in contact.dialable_peers]
+    if peers:
+        sources.append(partial(_race, *peers))
     genesis = await _try_in_order(*sources)
     await accept(genesis)
     folder.write_genesis(genesis)
@@ -135,6 +163,8 @@ async def load_or_fetch_roster(
     finally:
         for task in tasks:
             task.cancel()
+    if contact.origin is not None:  # The caller tries again, so that the user is not told outdated costs.
+        raise PeerUnreachable("no peer has sent the run's current settings")
     return roster
 
 
@@ -180,8 +210,11 @@ async def load_or_fetch_initial_weights(
     genesis: Genesis,
     contact: Contact | None,
     events: EventBus,
+    retry: Callable[[Callable[[], Awaitable[Blob]]], Awaitable[Blob]] = lambda download: download(),
 ) -> Tensors:
     """Open the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
+
+    `retry` runs the download, and may repeat it.
 
     Raises:
         InvalidData: If the genesis contradicts itself: its size for the weights does not match its tensor shapes.
@@ -213,7 +246,7 @@ async def load_or_fetch_initial_weights(
         text = f"downloading the initial weights ({format_bytes(genesis.init_bytes)})"
         events.emit(Notice.info(Code.DOWNLOADING_INITIAL_WEIGHTS, text, num_bytes=genesis.init_bytes))
         try:
-            blob = await _try_in_order(*sources)
+            blob = await retry(partial(_try_in_order, *sources))
         except PeerUnreachable as error:
             raise _make_download_error(error, path, store.folder, had_weights=had_weights) from error
         await run_in_thread(store.blobs.put_verified, genesis.init_hash, blob)
@@ -260,13 +293,14 @@ async def fetch_weights_from_peers(
     hello = _make_hello(transport, contact)
     peer = contact.peers[0]
 
+    async def greet(candidate: PeerAddress) -> tuple[PeerAddress, Welcome]:
+        return candidate, await call_peer(transport, candidate, hello, Welcome)
+
     async def list_others() -> list[PeerAddress]:
         nonlocal peer
-        for candidate in contact.dialable_peers:
-            with contextlib.suppress(PeerUnreachable, InvalidData):
-                welcome = await call_peer(transport, candidate, hello, Welcome)
-                peer = candidate
-                return [to_peer_address(other) for other in welcome.peers]
+        with contextlib.suppress(PeerUnreachable, InvalidData):
+            peer, welcome = await _race(*(partial(greet, candidate) for candidate in contact.dialable_peers))
+            return [to_peer_address(other) for other in welcome.peers]
         return []
 
     def is_trusted(key: bytes) -> bool:
@@ -300,8 +334,32 @@ async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:
             raise
         except (TransportError, InvalidData) as error:
             errors.append(error)
-    if len(errors) == 1:
-        raise errors[0]
+    raise _combine_errors(errors)
+
+
+async def _race(*sources: Callable[[], Awaitable[T]]) -> T:
+    """Like `_try_in_order`, but start one source every `STAGGER_S` without waiting for the earlier ones to fail."""
+
+    async def start(index: int) -> T:
+        await asyncio.sleep(index * STAGGER_S)
+        return await sources[index]()
+
+    async def wait_for_next() -> T:
+        return await next(results)
+
+    tasks = [asyncio.ensure_future(start(index)) for index in range(len(sources))]
+    results = iter(asyncio.as_completed(tasks))
+    try:
+        return await _try_in_order(*(wait_for_next for _ in tasks))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _combine_errors(errors: Sequence[TransportError | InvalidData]) -> TransportError | InvalidData:
+    if len(errors) == 1 or {type(error) for error in errors} == {OtherProtocol}:
+        return errors[0]
     problems = [error.problem.rstrip(".") for error in errors]
     hints = dict.fromkeys(error.hint for error in errors)
-    raise PeerUnreachable("; ".join(problems), hint=join_sentences(*hints))
+    return PeerUnreachable("; ".join(problems), hint=join_sentences(*hints))

@@ -23,6 +23,10 @@ def get_default_folder(run_id: bytes) -> Path:
     return get_nodes_folder() / run_id.hex()[:12]
 
 
+def _has_joined(folder: Path) -> bool:
+    return (folder / "genesis.msgpack").exists() or (folder / "origin.json").exists()
+
+
 def find_default_folder() -> Path:
     """Return the default folder of the only node that is running, or else of the only one that has joined a run.
 
@@ -31,7 +35,7 @@ def find_default_folder() -> Path:
     """
     folders = sorted(get_nodes_folder().glob("*"))
     running = [folder for folder in folders if is_locked(folder)]
-    candidates = running or [folder for folder in folders if (folder / "genesis.msgpack").exists()]
+    candidates = running or [folder for folder in folders if _has_joined(folder)]
     if not candidates:
         raise TicketError(
             f"there is no node in {get_nodes_folder()}.",

@@ -18,8 +18,10 @@ position.json       How far the node has read its dataset.
 data-cache/         The text of the pieces of the dataset that the node is reading. It may be deleted between starts.
 validation.msgpack  The text of the run's validation set, if the run's dataset is private and this node has created it.
 peers.json          The last known addresses of other nodes, members first, and their proofs of membership.
+origin.json         The ticket with which the node has joined a public run, and the URL that has the current one.
 port                The port that the node last listened on.
 accepted-costs      The admin's decisions whose costs the user has accepted (see `consent`).
+site*               The options and the model's wheels of a public run's site (see `spikemesh.ui.site`).
 backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
 pause.json          Exists while the user has paused training.
@@ -47,6 +49,7 @@ import msgspec
 
 from spikemesh.errors import (
     InvalidData,
+    SpikemeshError,
     StoreBusy,
     StoreCorrupt,
     StoreError,
@@ -59,7 +62,7 @@ from spikemesh.run.config.node_config import NodeConfig, read_node_config, write
 from spikemesh.run.config.parsing import suggest_run_folder
 from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics, read_statistics, write_statistics
 from spikemesh.run.pause import Pause, read_pause, write_pause
-from spikemesh.swarm.codec import compute_run_id, decode_genesis, encode_genesis
+from spikemesh.swarm.codec import compute_run_id, decode_genesis, decode_ticket, encode_genesis
 from spikemesh.swarm.crdt import Genesis, Proof
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
@@ -79,6 +82,7 @@ DATA_CACHE = "data-cache"
 OPTIMIZER = "optimizer"
 VALIDATION = "validation.msgpack"
 PEERS = "peers.json"
+ORIGIN = "origin.json"
 PORT = "port"
 ACCEPTED = "accepted-costs"
 
@@ -88,6 +92,17 @@ class _StoredPeer(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     relay_url: str | None = None
     proof: Proof | None = None
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """The ticket with which a node has joined a public run, without its invite and buckets, and its URL if any."""
+
+    ticket: str
+    ticket_url: str = ""
+
+    @property
+    def run_id(self) -> bytes:
+        return decode_ticket(self.ticket).run_id
 
 
 class RunFolder:
@@ -102,6 +117,11 @@ class RunFolder:
         folder = cls(path)
         if not folder.has_genesis:
             folder._refuse_lost_genesis()
+            if folder.read_origin() is not None:
+                hint = f"Start it again with `spikemesh join {quote_path(path)}`."
+                if folder.is_running:
+                    hint = "It is waiting for a sealer to come online, and then continues by itself."
+                raise TicketError(f"the node in {path} has not received its run yet.", hint=hint)
             problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(
                 f"{problem}{suggest_run_folder(path)}.",
@@ -114,7 +134,7 @@ class RunFolder:
 
     def require_new(self) -> None:
         """Raise `TicketError` unless a run can be created here without overwriting anything."""
-        if self.has_genesis:
+        if self.has_genesis or self.read_origin() is not None:
             raise TicketError(
                 f"{self.path} already holds a run.",
                 hint=f"Start its node with `spikemesh join {quote_path(self.path)}`, or choose another folder.",
@@ -127,6 +147,8 @@ class RunFolder:
         """Raise `TicketError` unless the folder is new or empty, or belongs to the run `run_id`."""
         if self.has_genesis:
             own_id: str | None = self.read_run_id().hex()
+        elif (origin := self.read_origin()) is not None:
+            own_id = origin.run_id.hex()
         else:
             self._refuse_foreign_files()
             own_id = stats.run_id if (stats := self.read_statistics()) else None
@@ -221,6 +243,17 @@ class RunFolder:
     def write_invite(self, invite: Identity) -> None:
         write_with_backup(self.invite_path, invite.secret)
 
+    def read_origin(self) -> Origin | None:
+        """Return how the node has joined a public run. Any ticket replaces it, so a damaged file counts as none."""
+        with contextlib.suppress(StoreError, TicketError, msgspec.DecodeError, ValueError):
+            origin = msgspec.json.decode(read_with_backup(self.path / ORIGIN) or b"", type=Origin)
+            decode_ticket(origin.ticket)
+            return origin
+        return None
+
+    def write_origin(self, origin: Origin) -> None:
+        write_with_backup(self.path / ORIGIN, msgspec.json.encode(origin))
+
     def read_peers(self) -> tuple[PeerAddress, ...]:
         """Return the last known peer addresses. They are not essential, so a damaged file counts as empty."""
         with contextlib.suppress(StoreError, msgspec.DecodeError, ValueError):
@@ -296,7 +329,8 @@ class FolderCleanup:
     """A context manager that undoes a failed attempt to create or join a run.
 
     The attempt has failed if the folder has no genesis when the block ends. Everything that the attempt created is then
-    deleted. Nothing is deleted from a folder that already had files when this object was created.
+    deleted. Nothing is deleted from a folder that already had files when this object was created. A node that is only
+    stopped while it waits for a public run also keeps its folder, so that it can start again without the ticket.
     """
 
     def __init__(self, folder: RunFolder) -> None:
@@ -307,6 +341,9 @@ class FolderCleanup:
     def __enter__(self) -> None: ...
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        has_failed = isinstance(error, SpikemeshError | OSError | ValueError)
+        if not has_failed and self._folder.read_origin() is not None:
+            return
         # If the folder is busy, its files belong to another process that was started at the same time.
         if not self._folder.has_genesis and not isinstance(error, StoreBusy):
             self.undo()

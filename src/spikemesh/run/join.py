@@ -12,20 +12,19 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
-from spikemesh.run.bootstrap import Contact
+from spikemesh.run.bootstrap import Contact, make_contact
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
-from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
+from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.costs.capacity import check_join
 from spikemesh.run.costs.consent import Consent, accept_costs
 from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
-from spikemesh.run.default_folder import get_default_folder
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
@@ -33,13 +32,13 @@ from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
-from spikemesh.swarm.codec import decode_ticket
+from spikemesh.run.target import Target, resolve_target
+from spikemesh.run.waiting import TicketChanged, TimeLimit, Waiter
+from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Roster, Settings
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.events import EventBus, Listener
-from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.units import format_token_progress, quote_path
@@ -73,7 +72,7 @@ class JoinPlan:
     config: NodeConfig
     model: ModelFunctions
     contact: Contact | None
-    """The content of the ticket. None when resuming from an existing folder."""
+    """The content of the ticket. None when resuming from a folder that has not saved one."""
     training: Training | None
     """None if the node does not train."""
     cleanup: FolderCleanup | None = None
@@ -93,8 +92,8 @@ def prepare_join(
     """Resolve the node's folder and options and sample its own dataset, without writing files or contacting peers.
 
     Args:
-        run: A ticket, or the folder of a run that was created or joined before.
-        folder: The node's folder when `run` is a ticket. None means `get_default_folder`.
+        run: A ticket, the URL of a public run's page, or the folder of a run that was created or joined before.
+        folder: The node's folder when `run` is a ticket or a URL. None means `get_default_folder`.
         options: Values by their name in `config.toml`. They override the options saved in the folder. A ticket can
             name relays, which apply only if neither `options` nor the folder names any.
         prepare_training: Called with the node's folder and options, unless these say that the node does not train.
@@ -109,36 +108,20 @@ def prepare_join(
         # Name all missing optional packages in one error. The saved options cannot be read without the "node" extra,
         # so assume that the node will train and needs the "train" extra too, unless `options` says otherwise.
         require_extras("node", *(["train"] if options.get("train", True) else []))
+    target = resolve_target(run, folder)
+    run_folder = target.folder
+    config = target.apply_ticket(run_folder.read_config()).with_options(options)
     contact = cleanup = None
-    if (path := find_folder(run)) is not None:
-        if folder is not None and folder.resolve() != path.resolve():
-            raise TicketError(
-                f"a separate folder applies only to a ticket, but {path} is a node's folder.",
-                hint="Omit --folder.",
-            )
-        run_folder = RunFolder.open_existing(path)
-        config = run_folder.read_config()
-    else:
-        ticket = decode_ticket(str(check_ticket_prefix(run)))
-        run_id = ticket.run_id
-        invite = None if ticket.invite is None else Identity(ticket.invite)
-        contact = Contact(run_id, tuple(map(to_peer_address, ticket.peers)), invite, ticket.relays)
-        run_folder = RunFolder(folder or get_default_folder(run_id))
-        run_folder.require_joinable(run_id)
-        config = run_folder.read_config().with_ticket(ticket)
+    if target.ticket is not None:
+        contact = make_contact(target.ticket, run_folder, target.ticket_url)
         cleanup = FolderCleanup(run_folder)
-    config = config.with_options(options)
     check_can_make_folder(run_folder.path)
     _check_own_address(config.bind)
     if config.tensorboard:
         require_extras("tensorboard", what="logging to TensorBoard")
         check_can_make_folder(decode_path(config.tensorboard))
-    if contact is not None and not (contact.dialable_peers or config.bucket):
-        raise TicketError(
-            "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
-            "folder on a shared disk.",
-            hint="Ask where the bucket is, and pass its path or URL (--bucket).",
-        )
+    if contact is not None and not config.bucket:
+        _check_has_route(contact, run_folder, config)
     eval_data = None
     if config.eval_data and "eval-data" in options:  # Check only a path that was given now, and not a saved one.
         eval_data = decode_dataset(config.eval_data)
@@ -157,6 +140,24 @@ def prepare_join(
         cleanup=cleanup,
         check_run=check_run,
     )
+
+
+def _check_has_route(contact: Contact, folder: RunFolder, config: NodeConfig) -> None:
+    """Raise `TicketError` if a node without a bucket could never reach the ticket's peers."""
+    from spikemesh.swarm.transport.relays import resolve_relays
+
+    if contact.origin is None and not contact.dialable_peers:
+        raise TicketError(
+            "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
+            "folder on a shared disk.",
+            hint="Ask where the bucket is, and pass its path or URL (--bucket).",
+        )
+    has_route = any(peer.has_route for peer in contact.peers)
+    if not (has_route or folder.has_genesis or resolve_relays(config.relay, config.bind).urls):
+        raise TicketError(
+            "this ticket contains no address, and this node uses no relay at which it could find the run.",
+            hint="Allow relays (--relay), or ask for the output of `spikemesh ticket` on a running node.",
+        )
 
 
 def _check_own_address(bind: str) -> None:
@@ -185,6 +186,24 @@ async def run_node(
         until: An async function that runs the node's main coroutine, and cancels that coroutine to stop the node.
         listeners: Callbacks that receive the node's events.
     """
+    duration = plan.config.duration
+    deadline_s = SystemClock().boottime_s() + parse_duration(duration) if duration else None
+    with contextlib.suppress(TimeLimit):
+        while True:
+            try:
+                return await _run_with_ticket(plan, until, listeners, deadline_s)
+            except TicketChanged as change:
+                config = Target(plan.folder, change.ticket).apply_ticket(plan.config)
+                plan = replace(plan, config=config, contact=make_contact(change.ticket, plan.folder, change.ticket_url))
+
+
+async def _run_with_ticket(
+    plan: JoinPlan,
+    until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
+    listeners: Sequence[Listener],
+    deadline_s: float | None,
+) -> None:
+    """Do what `run_node` does, but raise `TicketChanged` if the run's page has a new ticket."""
     contact = plan.contact
     training = plan.training
 
@@ -216,6 +235,7 @@ async def run_node(
             cleanup=plan.cleanup,
             accept_run=accept_run,
             is_serving=True,
+            deadline_s=deadline_s,
         ) as session:
             duties = "seals, stores and forwards" if session.node.role == "sealer" else "stores and forwards"
             if plan.training is not None and training is None:
@@ -257,14 +277,10 @@ async def _upload_last_updates(node: Node) -> None:
         node.events.emit(Notice.warning(Code.LAST_UPLOAD_FAILED, text, hint="Start the node again to upload them."))
 
 
-class _TimeLimit(Exception):
-    """Raised to cancel the node's tasks when the `--for` duration has passed."""
-
-
 async def _enforce_time_limit(session: NodeSession) -> None:
     if (remaining_s := session.exit_in_s) is not None:
         await session.node.clock.sleep(remaining_s)
-        raise _TimeLimit
+        raise TimeLimit
 
 
 async def _train(session: NodeSession, worker: Worker) -> None:
@@ -278,15 +294,30 @@ async def _train(session: NodeSession, worker: Worker) -> None:
         if records.budget_tokens is None or records.is_budget_spent:  # It may have been raised during the upload.
             node.events.emit(describe_finished(stats, session.folder.path))
         await worker.wait_until_unfinished()
-        records = node.ledger.records
-        if not records.is_budget_spent:  # A rollback wakes the worker in any case, so that it discards its state.
-            progress = format_token_progress(records.num_tokens, records.budget_tokens)
-            text = f"training resumes, because the run is now at {progress}"
-            node.events.emit(Notice.info(Code.RUN_REOPENED, text, budget_tokens=records.budget_tokens))
+        # A rollback wakes the worker in any case, so that it discards its state.
+        if not node.ledger.records.is_budget_spent:
+            _report_reopened(node)
 
 
-def _knows_an_address(folder: RunFolder) -> bool:
-    return any(peer.addresses or peer.relay_url for peer in folder.read_peers())
+async def _follow(session: NodeSession) -> None:
+    """On a node that does not train, say whenever the run has finished or goes on again. Run until canceled."""
+    node = session.node
+    while True:
+        await node.admission.wait_for(lambda: node.ledger.records.is_budget_spent)
+        node.events.emit(describe_finished(session.write_status(None), session.folder.path))
+        await node.admission.wait_for(lambda: not node.ledger.records.is_budget_spent)
+        _report_reopened(node)
+
+
+def _report_reopened(node: Node) -> None:
+    records = node.ledger.records
+    progress = format_token_progress(records.num_tokens, records.budget_tokens)
+    text = f"training resumes, because the run is now at {progress}"
+    node.events.emit(Notice.info(Code.RUN_REOPENED, text, budget_tokens=records.budget_tokens))
+
+
+def _can_dial(session: NodeSession) -> bool:
+    return bool(session.relay.relays.urls) or any(peer.has_route for peer in session.folder.read_peers())
 
 
 async def _run_tasks(
@@ -309,6 +340,7 @@ async def _run_tasks(
         usage = None if training is None else training.estimate_usage(roster.genesis, roster.settings)
         return estimate_costs(roster, session.config, usage)
 
+    change = None
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(Consent(node, session.folder, estimate_own_costs).run())
@@ -316,6 +348,7 @@ async def _run_tasks(
             group.create_task(session.relay.run())
             group.create_task(session.sealing.run())
             group.create_task(keep_ticket_current(session.folder, node.transport))
+            group.create_task(Waiter(session.folder.read_origin(), node.clock, node.events).watch_page(node))
             group.create_task(node.run())
             group.create_task(session.restore_keeper.run())
             # The admin may need a command to remove the very peer that keeps the node from catching up.
@@ -333,7 +366,7 @@ async def _run_tasks(
                 command = f"spikemesh join TICKET --folder {quote_path(session.folder.path)}"
                 hint = f"Ask the run's admin for a ticket with an invite, and run `{command}`."
                 node.events.emit(Notice.warning(Code.NOT_ADMITTED, text, hint=hint))
-            elif training is not None and node.role == "guest" and not _knows_an_address(session.folder):
+            elif training is not None and node.role == "guest" and not _can_dial(session):
                 text = (
                     "a guest sends its updates directly to a sealer, but this node knows only a bucket, so it follows "
                     "the run and does not train"
@@ -348,10 +381,14 @@ async def _run_tasks(
             if worker is not None:
                 with contextlib.closing(worker):
                     await _train(session, worker)
-            await asyncio.Event().wait()  # Keep serving peers until canceled.
-    except* _TimeLimit:
+            await _follow(session)
+    except* TimeLimit:
         duration = session.config.duration
         text = f"reached the time limit of {duration}; stopping"
         node.events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, text, duration=duration))
     except* DuplicateKey:
         needs_new_key.set()
+    except* TicketChanged as changes:
+        change = changes.exceptions[0]
+    if change is not None:
+        raise change

@@ -44,10 +44,13 @@ MAX_SEALER_ADDRESSES = 4
 """A sealer reports its own addresses, and must not be able to make a ticket too long."""
 
 
+def get_admin_key_folder() -> Path:
+    return Path(os.environ.get(ADMIN_KEYS_VARIABLE) or get_config_folder() / "admin-keys")
+
+
 def get_admin_key_path(public_key: bytes) -> Path:
     """Return where this machine keeps the admin key with this public key. The file need not exist."""
-    folder = Path(os.environ.get(ADMIN_KEYS_VARIABLE) or get_config_folder() / "admin-keys")
-    return folder / f"{public_key.hex()[:NAME_DIGITS]}.key"
+    return get_admin_key_folder() / f"{public_key.hex()[:NAME_DIGITS]}.key"
 
 
 def save_admin_key(key: Identity) -> Path:

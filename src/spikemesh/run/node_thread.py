@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import SpikemeshError, StoreBusy, first_expected_error
-from spikemesh.notices import Code, Notice
+from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.run.stop import watch_for_stop
@@ -41,6 +41,12 @@ def find_node(folder: Path) -> NodeThread | None:
     return _RUNNING.get(folder.resolve())
 
 
+def _log_waiting(event: Notice) -> None:
+    """Tell a caller that does not listen to events why its call blocks, perhaps for hours."""
+    if event.code in (Code.WAITING_FOR_RUN, Code.PAGE_TICKET_UNUSABLE):
+        log_notice(event)
+
+
 class NodeThread:
     """Runs a node in a background thread with its own event loop.
 
@@ -52,7 +58,7 @@ class NodeThread:
 
     def __init__(self, plan: JoinPlan, on_event: Callable[[Notice], None] | None, *, owner_call: str = "") -> None:
         """Start the thread and block until the node is listening. Re-raise any startup error."""
-        self._listeners = [self._handle_event] if on_event is None else [on_event, self._handle_event]
+        self._listeners = [on_event or _log_waiting, self._handle_event]
         self.folder = RunFolder(plan.folder.path.absolute())
         self.owner_call = owner_call
         self._plan = replace(plan, folder=self.folder)
@@ -151,7 +157,7 @@ class NodeThread:
                 self._started.set_result(None)
             case Code.TRAINING_FINISHED if not self._trained.done():
                 self._trained.set_result(None)
-            case Code.RUN_REOPENED if self._trained.done():
+            case Code.RUN_REOPENED if self._trained.done() and self._trained.exception() is None:
                 self._trained = Future()
             case Code.NOT_ADMITTED | Code.GUEST_LACKS_ADDRESS | Code.NEEDS_TRAINING_SCRIPT if not self._trained.done():
                 self._trained.set_exception(SpikemeshError(event.text, hint=event.hint))

@@ -8,6 +8,7 @@ peers' addresses, so that the node can restart without a ticket.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 from dataclasses import dataclass
 from typing import Protocol
@@ -15,6 +16,7 @@ from typing import Protocol
 import msgspec
 from blake3 import blake3
 
+from spikemesh.errors import StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Tensors
 from spikemesh.run.config.node_config import NodeConfig
@@ -157,3 +159,41 @@ class NodeSession:
         digest = replica.digest.hex()
         text = f"stopped with {num_updates} updates, digest {digest}"
         self.node.events.emit(Notice.info(Code.NODE_STOPPED, text, num_updates=num_updates, digest=digest))
+
+
+def replace_old_status(session: NodeSession) -> None:
+    """If the node stops before it has written its status, write one that keeps the last start's training figures."""
+    last_stats = session.last_stats
+    with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
+        if session.folder.read_statistics() != last_stats:
+            return
+        stats = session.statistics()
+        if last_stats is not None:
+            stats = msgspec.structs.replace(stats, worker=last_stats.worker)
+            if stats.num_removed != last_stats.num_removed:
+                stats = _drop_removed_training(stats, session.node)
+            if stats.worker is not None and stats.worker.state == "done" and stats.progress < 1:
+                stats = msgspec.structs.replace(stats, worker=msgspec.structs.replace(stats.worker, state="starting"))
+        session.folder.write_statistics(stats)
+
+
+def _drop_removed_training(stats: NodeStatistics, node: Node) -> NodeStatistics:
+    """Return `stats` without the rounds and the losses that describe the model from before a removal of updates."""
+    records = node.ledger.records
+    worker = stats.worker
+    if worker is not None:
+        latest = records.get_latest(node.id)
+        worker = msgspec.structs.replace(
+            worker,
+            round=0 if latest is None else latest.round,
+            loss=None,
+            held_out_loss=None,
+            metrics={},
+            notices=(),
+        )
+    dataset = stats.dataset
+    if dataset is not None:
+        num_untouched = min((removal.start for removal in records.manifest.body.removals), default=0)
+        curve = tuple(point for point in dataset.loss_curve_nats if point.num_updates <= num_untouched)
+        dataset = msgspec.structs.replace(dataset, loss_curve_nats=curve)
+    return msgspec.structs.replace(stats, worker=worker, dataset=dataset)

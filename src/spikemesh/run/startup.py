@@ -22,16 +22,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable, StoreError
+from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable
 from spikemesh.notices import Code, Notice
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights, load_or_fetch_roster
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.costs.capacity import check_pooling
 from spikemesh.run.damage import restore_files, save_backups
-from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
+from spikemesh.run.folder import FolderCleanup, Origin, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
@@ -39,7 +36,8 @@ from spikemesh.run.monitor.relay import RelayMonitor, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
-from spikemesh.run.session import NodeSession
+from spikemesh.run.session import NodeSession, replace_old_status
+from spikemesh.run.waiting import Waiter
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis, Roster
@@ -53,7 +51,7 @@ from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.service import DeferredHandler
-from spikemesh.swarm.transport import RateLimiter
+from spikemesh.swarm.transport import PeerAddress, RateLimiter
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
 from spikemesh.utils.files.lock import find_unsafe_filesystem
 from spikemesh.utils.system.files import remove_file
@@ -97,6 +95,7 @@ async def open_node(
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Roster, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
+    deadline_s: float | None = None,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -112,18 +111,19 @@ async def open_node(
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
         is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
             one command does neither.
+        deadline_s: The value of `Clock.boottime_s()` at which the node stops.
     """
+    origin = None if contact is None else contact.origin
 
     async def accept(genesis: Genesis) -> None:
         roster = await load_or_fetch_roster(store, transport, buckets, genesis, contact)
         await asyncio.to_thread(accept_run, roster, events)
         if save_config:  # This happens only now, so that options that cannot work are not remembered.
-            folder.write_config(config)
+            _save_choices(folder, config, origin)
 
     last_stats = folder.read_statistics()
     with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
         clock = SystemClock()
-        deadline_s = clock.boottime_s() + parse_duration(config.duration) if config.duration else None
         events = EventBus(clock, partial(log_event, folder.path), *listeners)
         _report_start(folder, config, contact, last_stats, events)
         _repair_folder(folder, store, events)
@@ -138,10 +138,15 @@ async def open_node(
         async with _listen(folder, config, contact, identity, relays, deferred_handler, rate_limiter) as transport:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
-            genesis = await load_or_fetch_genesis(folder, transport, buckets, contact, accept)
+            if origin is not None and not folder.has_genesis:  # The node may be stopped before a sealer responds.
+                _save_choices(folder, config, origin)
+            waiter = Waiter(origin, clock, events, deadline_s)
+            genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))
             model = model.for_run(genesis)
-            holders = contact or Contact(expected_run_id, folder.read_peers())
-            initial_weights = await load_or_fetch_initial_weights(store, transport, buckets, genesis, holders, events)
+            holders = (contact or Contact(expected_run_id, ()))._replace(peers=_list_known_peers(folder, contact))
+            initial_weights = await load_or_fetch_initial_weights(
+                store, transport, buckets, genesis, holders, events, waiter.retry
+            )
             theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
@@ -165,6 +170,7 @@ async def open_node(
                 invite=folder.read_invite(),
                 admin_key=admin_key,
                 pooling=pooling,
+                link=config.choose_link(has_relays=bool(relays.urls)),
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
                 is_training=config.train,
@@ -190,7 +196,7 @@ async def open_node(
             try:
                 yield session
             finally:
-                _replace_old_status(session)
+                replace_old_status(session)
 
 
 @contextlib.asynccontextmanager
@@ -206,13 +212,12 @@ async def _listen(
     """Accept connections during the block. Afterward, delete the ticket, which names this address."""
     from spikemesh.swarm.transport.p2p import P2PTransport
 
-    ticket_peers = () if contact is None else contact.peers
     transport = P2PTransport(
         secret_key=identity.secret,
         bind=config.bind,
         last_port=folder.read_port(),
         relay_urls=relays.urls,
-        contacts={peer.id for peer in (*ticket_peers, *folder.read_peers())},
+        contacts={peer.id for peer in _list_known_peers(folder, contact)},
         is_member=handler.is_member,
         is_established=handler.is_established,
         limiter=rate_limiter,
@@ -225,6 +230,20 @@ async def _listen(
         await transport.close()
         with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
             remove_file(folder.ticket_path, missing_ok=True)
+
+
+def _save_choices(folder: RunFolder, config: NodeConfig, origin: Origin | None) -> None:
+    folder.write_config(config)
+    if origin is not None:
+        folder.write_origin(origin)
+
+
+def _list_known_peers(folder: RunFolder, contact: Contact | None) -> tuple[PeerAddress, ...]:
+    """Return the ticket's peers, and then the others that the node has saved."""
+    peers = {} if contact is None else {peer.id: peer for peer in contact.peers}
+    for peer in folder.read_peers():
+        peers.setdefault(peer.id, peer)
+    return tuple(peers.values())
 
 
 def _add_buckets(node: Node, urls: Sequence[str], clients: Sequence[BucketClient]) -> None:
@@ -304,44 +323,6 @@ def _choose_relays(
     return relays
 
 
-def _replace_old_status(session: NodeSession) -> None:
-    """If the node stops before it has written its status, write one that keeps the last start's training figures."""
-    last_stats = session.last_stats
-    with contextlib.suppress(StoreError, OSError):  # Do not mask the error that has stopped the node.
-        if session.folder.read_statistics() != last_stats:
-            return
-        stats = session.statistics()
-        if last_stats is not None:
-            stats = msgspec.structs.replace(stats, worker=last_stats.worker)
-            if stats.num_removed != last_stats.num_removed:
-                stats = _drop_removed_training(stats, session.node)
-            if stats.worker is not None and stats.worker.state == "done" and stats.progress < 1:
-                stats = msgspec.structs.replace(stats, worker=msgspec.structs.replace(stats.worker, state="starting"))
-        session.folder.write_statistics(stats)
-
-
-def _drop_removed_training(stats: NodeStatistics, node: Node) -> NodeStatistics:
-    """Return `stats` without the rounds and the losses that describe the model from before a removal of updates."""
-    records = node.ledger.records
-    worker = stats.worker
-    if worker is not None:
-        latest = records.get_latest(node.id)
-        worker = msgspec.structs.replace(
-            worker,
-            round=0 if latest is None else latest.round,
-            loss=None,
-            held_out_loss=None,
-            metrics={},
-            notices=(),
-        )
-    dataset = stats.dataset
-    if dataset is not None:
-        num_untouched = min((removal.start for removal in records.manifest.body.removals), default=0)
-        curve = tuple(point for point in dataset.loss_curve_nats if point.num_updates <= num_untouched)
-        dataset = msgspec.structs.replace(dataset, loss_curve_nats=curve)
-    return msgspec.structs.replace(stats, worker=worker, dataset=dataset)
-
-
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:
     """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
     with explain_foreign_records(store.folder):
@@ -375,16 +356,14 @@ async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_pa
         is_patient: Whether to wait longer for them, because the node will stop before gossip could reach them.
 
     Raises:
-        PeerUnreachable: If the node joins with a ticket, has no records yet, and reaches neither a peer nor a bucket.
+        PeerUnreachable: If the node joins a private run, has no records yet, and reaches neither a peer nor a bucket.
     """
-    peers = {} if contact is None else {peer.id: peer for peer in contact.peers}
-    for peer in session.folder.read_peers():
-        peers.setdefault(peer.id, peer)
+    peers = _list_known_peers(session.folder, contact)
     proofs = session.folder.read_peer_proofs()
     # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
-    session.folder.write_peers(tuple(peers.values()), proofs)
-    num_reached = await session.node.bootstrap(tuple(peers.values()), proofs, is_patient=is_patient)
-    if contact is not None and not num_reached and not len(session.node.ledger.records):
+    session.folder.write_peers(peers, proofs)
+    num_reached = await session.node.bootstrap(peers, proofs, is_patient=is_patient)
+    if contact is not None and contact.origin is None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",
             hint=contact.unreachable_hint,

@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
-from spikemesh.run.join import _enforce_time_limit, _TimeLimit
+from spikemesh.run.join import _enforce_time_limit
 from spikemesh.run.session import NodeSession
+from spikemesh.run.waiting import TimeLimit
 from spikemesh.swarm import clock
 from spikemesh.swarm.clock import SystemClock, run_inline
 from spikemesh.swarm.node import Node
@@ -89,7 +90,7 @@ def test_time_limit_includes_suspended_time(fake_time: SuspendableTime) -> None:
         await asyncio.sleep(100.0)
         assert session.exit_in_s == NIGHT_S - 100.0
         fake_time.suspend(NIGHT_S)
-        with pytest.raises(_TimeLimit):
+        with pytest.raises(TimeLimit):
             await asyncio.wait_for(time_limit, SOON_S)
 
     run_in_virtual_time(scenario())

@@ -232,6 +232,44 @@ def test_busy_requested_port_is_an_error(p2p_world, run):
     run(p2p_world, scenario)
 
 
+@pytest.mark.parametrize("is_port_fixed", [True, False])
+def test_port_can_be_opened_again_right_after_an_unanswered_dial(p2p_world, run, is_port_fixed):
+    """An admin's command opens a stopped node twice, and its saved peers may all be offline."""
+
+    async def scenario(world):
+        gone = await world.start_node()
+        first = await world.start_node(dial_timeout_s=0.2)
+        await gone.close()
+        with pytest.raises(PeerUnreachable):
+            await first.request(gone.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
+        _reference = first._endpoint  # As in the error's traceback, until the garbage collector runs.
+        await first.close()
+        address = first.address.addresses[0]
+        bind = address if is_port_fixed else "127.0.0.1:0"
+        second = P2PTransport(secret_key=world.make_key(), bind=bind, last_port=int(address.rpartition(":")[2]))
+        await second.start(echo)
+        await second.close()
+        assert second.address.addresses[0] == address
+
+    run(p2p_world, scenario)
+
+
+def test_port_can_be_opened_again_right_after_a_failed_request(p2p_world, run):
+    async def scenario(world):
+        first = await world.start_node()
+        other = await world.start_node()
+        await first.request(other.address, b"", timeout_s=HANG_S, max_reply_bytes=9)
+        cycle = [first._pool.newest(other.address.id)]  # As in the traceback of an error.
+        cycle.append(cycle)
+        await first.close()
+        del cycle
+        second = P2PTransport(secret_key=world.make_key(), bind=first.address.addresses[0])
+        await second.start(echo)
+        await second.close()
+
+    run(p2p_world, scenario)
+
+
 def test_busy_last_port_falls_back_to_free_port(p2p_world, run):
     async def scenario(world):
         a = await world.start_node()

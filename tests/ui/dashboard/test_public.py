@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import re
 import shutil
@@ -12,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
@@ -24,10 +21,9 @@ from spikemesh.lm.registry import BUILT_IN
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.keys import get_public_ticket
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import SealingStatistics, ValidationPoint, read_statistics, write_statistics
-from spikemesh.swarm.codec import PeerInfo, decode_ticket, encode_ticket
+from spikemesh.swarm.codec import decode_ticket
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.public import PublicPage
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
@@ -142,26 +138,6 @@ def test_page_of_another_family_claims_no_spikes(page: Page, folder: RunFolder, 
     page.goto((tmp_path / "page.html").as_uri())
     shown = page.locator("body").inner_text()
     assert "a language model" in shown and not re.search("spiking|trainable|NaN|undefined", shown + page.title())
-
-
-HOSTS = st.sampled_from(
-    ["127.0.0.1", "192.168.1.2", "10.0.0.7", "100.64.0.1", "[fd00::1]", "8.8.8.8", "[2606:4700::1]"]
-)
-
-
-@given(st.lists(HOSTS, min_size=1, max_size=3, unique=True), st.sampled_from([None, "https://relay.example.org/"]))
-def test_ticket_has_no_invite_and_no_address_that_it_does_not_need(
-    tmp_path_factory: pytest.TempPathFactory, hosts: list[str], relay_url: str | None
-) -> None:
-    folder = RunFolder(tmp_path_factory.mktemp("ticket"))
-    own = PeerInfo(id=b"a" * 32, addresses=tuple(f"{host}:4433" for host in hosts), relay_url=relay_url)
-    other = PeerInfo(id=b"b" * 32, addresses=("9.9.9.9:1",))
-    folder.ticket_path.write_text(encode_ticket(b"r" * 32, [own, other], invite=b"s" * 32))
-    ticket = decode_ticket(get_public_ticket(folder))
-    (peer,) = ticket.peers
-    public = tuple(f"{host}:4433" for host in hosts if ipaddress.ip_address(host.strip("[]")).is_global)
-    assert ticket.invite is None and (peer.id, peer.relay_url) == (own.id, relay_url)
-    assert peer.addresses == (public if public or relay_url else own.addresses)
 
 
 @pytest.mark.long

@@ -38,6 +38,7 @@ from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.run.keys import get_current_ticket
 from spikemesh.run.node_thread import NodeThread
+from spikemesh.run.target import is_url
 from spikemesh.swarm.codec import MAX_SENT_VALUE, decode_ticket, write_tensors
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, MASK_PREFIX
@@ -165,6 +166,8 @@ def _start_node(run: str | Path, folder: Path | None, training: AttachedTraining
 def check_arguments(run: str | Path, folder: Path | None, node_options: Mapping[str, object]) -> None:
     """Refuse unusable arguments before the model is described, which hashes all of its frozen weights."""
     NodeConfig().with_options(node_options)
+    if is_url(run):
+        raise ValueError("expected a folder or a ticket, got a URL. Pass the text of the ticket")
     if is_ticket(run):
         decode_ticket(str(run))
         return

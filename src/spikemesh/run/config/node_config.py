@@ -30,6 +30,7 @@ from spikemesh.run.config.parsing import (
 )
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
+from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, Link, parse_link
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_dataset
@@ -85,13 +86,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
     relay: Annotated[str, Meta(description="public (the default), none, or URLs separated by commas")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
+    link: Annotated[str, Meta(description="a sealer's DOWN/UP speeds in Mbit/s, which limit its guests")] = ""
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
     tensorboard: Annotated[str, Meta(description="folder to write TensorBoard logs to")] = ""
-    page: Annotated[str, Meta(description="HTML file in which `spikemesh join` keeps the run's public page")] = ""
-    installer: Annotated[str, Meta(description="URL of the installer that the public page offers")] = ""
-    page_sample: Annotated[bool, Meta(description="false: leave the model's text out of the public page")] = True
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
         """Return a copy with `options` applied. New buckets are added to the existing ones.
@@ -105,12 +104,24 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         values = msgspec.to_builtins(self) | _validate_options(options)
         return msgspec.convert(values | {"bucket": [*dict.fromkeys((*self.bucket, *values["bucket"]))]}, NodeConfig)
 
-    def with_ticket(self, ticket: Ticket) -> NodeConfig:
+    def with_ticket(self, ticket: Ticket, previous: Ticket | None = None) -> NodeConfig:
         """Return a copy with the ticket's buckets added, and with the ticket's relays unless the node has its own.
 
-        A ticket comes from somebody else, so it must not turn on relays that the node's owner has turned off.
+        A ticket comes from somebody else, so it must not turn on relays that the node's owner has turned off. Other
+        relays that the node shares with its `previous` ticket are not its own, so that a run can move to new ones.
         """
-        return self.with_options({"bucket": ticket.buckets, "relay": self.relay or ticket.relays})
+        is_inherited = previous is not None and self.relay == previous.relays and self.relay != "none"
+        own_relay = "" if is_inherited else self.relay
+        return self.with_options({"bucket": ticket.buckets, "relay": own_relay or ticket.relays})
+
+    def choose_link(self, *, has_relays: bool) -> Link:
+        """Return the speeds that a sealer assumes. One that needs no relay is a server, or in its guests' network."""
+        link = HOME_LINK if has_relays else FAST_LINK
+        if self.link:
+            link = parse_link(self.link)
+        if self.max_mbit:
+            return Link(link.download_mbit, min(link.upload_mbit, self.max_mbit))
+        return link
 
     def without_option(self, name: str) -> NodeConfig:
         """Return a copy with one option reset to its default.
@@ -156,18 +167,6 @@ def _check_dataset(location: str) -> None:
         _check_absolute(location)
 
 
-def _check_page(location: str) -> None:
-    _check_absolute(location)
-    if not location.lower().endswith((".html", ".htm")):
-        raise ValueError("expected the name of an HTML file, such as site/index.html")
-
-
-def _check_installer(url: str) -> None:
-    from spikemesh.utils.system.install import format_install_commands
-
-    format_install_commands(url)
-
-
 def _check_repo_id(repo: str) -> None:
     if not REPO_ID.fullmatch(repo):
         raise ValueError("expected the name of a dataset on the Hugging Face Hub, as OWNER/NAME")
@@ -189,10 +188,9 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "bucket": _check_buckets,
     "relay": check_relay,
     "max-mbit": check_max_mbit,
+    "link": parse_link,
     "name": check_name,
     "tensorboard": _check_absolute,
-    "page": _check_page,
-    "installer": _check_installer,
 }
 """Checks that go beyond an option's type. They are skipped for its default value."""
 

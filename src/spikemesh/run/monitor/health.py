@@ -112,6 +112,8 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
     hint = "" if links else f"To invite others, send them the output of `spikemesh ticket {quote_path(folder)}`."
 
     worker = stats.worker
+    if worker is None and stats.progress >= 1:
+        return describe_finished(stats, folder)
     if worker is None:
         return Notice.info(Code.FOLLOWING, f"this node is following the run {others}, without training", hint=hint)
     if worker.state == "done":
@@ -125,7 +127,7 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
 
 
 def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
-    """Return the notice of a running worker whose run has spent its budget."""
+    """Return the notice of a running node whose run has spent its budget."""
     num_unpublished = 0 if stats.worker is None else stats.worker.num_unpublished
     if stats.guest is not None:
         num_unpublished += stats.guest.num_unused
@@ -134,7 +136,7 @@ def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
     if not stats.num_own_updates and num_unpublished:
         text += ", but none of your updates was merged"
         hint += f" To see why none was merged, run `spikemesh status {quote_path(folder)}`."
-    elif not stats.num_own_updates:
+    elif not stats.num_own_updates and stats.worker is not None:
         text += " by other nodes, so none is left for you"
     if stats.sealing.is_admin:
         hint += f" To train further, use `spikemesh admin steer {quote_path(folder)} --tokens N`."
@@ -200,7 +202,9 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
     if expects_peers and not stats.num_peers and not stats.buckets:
         text = "no peer is reachable"
         hint = "Check your network. If the peers have new addresses, join again with a fresh ticket."
-        if stats.role != "guest":  # A guest cannot train on its own.
+        if stats.role == "guest":  # A guest cannot train on its own.
+            hint = "The organizer's computer may be asleep, or your network may be down. This node keeps trying."
+        else:
             text += ", so updates will be exchanged later"
             hint += (
                 " If they are training too and the outage lasts many rounds, only the side with more updates will "

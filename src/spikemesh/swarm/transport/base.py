@@ -91,8 +91,14 @@ class PeerAddress:
         if len(self.id) != ID_BYTES:
             raise ValueError(f"a peer ID must be a {ID_BYTES}-byte Ed25519 public key, got {len(self.id)} bytes")
 
+    @property
+    def has_route(self) -> bool:
+        """Whether more is known than the key, with which the peer can only be looked for at all of the relays."""
+        return bool(self.addresses or self.relay_url)
+
     def __str__(self) -> str:
-        return f"{self.id.hex()[:10]} at {', '.join(self.addresses) or self.relay_url or 'no known address'}"
+        key = self.id.hex()[:10]
+        return f"{key} at {', '.join(self.addresses) or self.relay_url}" if self.has_route else key
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,11 +1,11 @@
-"""Patch two faults of the generated Python binding of iroh (the QUIC library), and list the exceptions that it raises.
+"""Patch three faults of the generated Python binding of iroh (the QUIC library), and list its exceptions.
 
 The binding's `_UniffiRustBufferBuilder.write` copies bytes one at a time in Python. `speed_up_writes` replaces that
 method with a single `memmove`. It first checks that the binding has the expected structure, and that the old and new
 methods write the same bytes.
 
 The binding also leaks the result of a call that is canceled just after Rust has finished it. `free_canceled_results`
-fixes that.
+fixes that. Finally, it has no call that closes an endpoint's sockets, which `release_sockets` adds.
 """
 
 from __future__ import annotations
@@ -92,6 +92,17 @@ def speed_up_writes(module: Any = iroh_ffi) -> bool:
         stacklevel=2,
     )
     return False
+
+
+def release_sockets(endpoint: Any) -> None:
+    """Free a closed endpoint now. Any later call on it raises an exception.
+
+    iroh keeps the port until the Python object is deleted. The traceback of each failed dial refers to that object from
+    a reference cycle, so the port would stay in use until the garbage collector happens to run.
+    """
+    if getattr(endpoint, "_handle", None) is not None:
+        endpoint.__del__()
+        endpoint._handle = None  # This keeps the real deletion from freeing it again.
 
 
 def free_canceled_results(module: Any = iroh_ffi) -> bool:

@@ -7,19 +7,27 @@ that forwards traffic between nodes that cannot connect directly. Peers reach an
 from __future__ import annotations
 
 import asyncio
+import gc
 import ipaddress
+import math
+import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from socket import AF_INET, AF_INET6, SOCK_DGRAM, SocketType
 from typing import Any
 
 from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
 from spikemesh.errors import TransportError
 from spikemesh.swarm.transport.base import PeerAddress
-from spikemesh.swarm.transport.binding import IROH_ERRORS
+from spikemesh.swarm.transport.binding import IROH_ERRORS, release_sockets
 from spikemesh.swarm.transport.dialing import ALPN, MAX_DIALED_ADDRESSES
 
 BIND_TIMEOUT_S = 10.0
+REBIND_PERIOD_S = 0.5
+
+_release_times_s: dict[str, float] = {}
+"""When this process has last released an endpoint, by the `ip:port` of each of its sockets."""
 
 
 async def bind_endpoint(bind: str, last_port: int, secret_key: bytes, relay_urls: Sequence[str]) -> Any:
@@ -27,9 +35,11 @@ async def bind_endpoint(bind: str, last_port: int, secret_key: bytes, relay_urls
 
     This does not wait for a relay. The endpoint picks the nearest one as its home in the background.
     """
+    candidates = _list_bind_candidates(bind, last_port)
+    await _wait_for_release(candidates[0][0])
     relay_mode = RelayMode.custom_from_urls(list(relay_urls)) if relay_urls else RelayMode.disabled()
     failure: Exception | None = None
-    for sockets in _list_bind_candidates(bind, last_port):
+    for sockets in candidates:
         builder = EndpointBuilder()
         try:
             builder.apply_minimal()  # The other presets publish the node's address to a lookup service.
@@ -44,6 +54,30 @@ async def bind_endpoint(bind: str, last_port: int, secret_key: bytes, relay_urls
     _, _, port = bind.rpartition(":")
     port_advice = "" if port == "0" else f" and a free port instead of {port} (0 picks any free port)"
     raise TransportError(f"cannot open a socket on {bind}. Use an address of this machine{port_advice}.") from failure
+
+
+def release_endpoint(endpoint: Any) -> None:
+    """Give up the ports of a closed endpoint, which must not be used again."""
+    for socket in endpoint.bound_sockets():
+        _release_times_s[socket] = time.monotonic()
+    release_sockets(endpoint)
+
+
+async def _wait_for_release(socket: str) -> None:
+    """Wait until a port that this process has just released is free.
+
+    If a dial was unanswered, iroh keeps the port for three more seconds. Waiting here spares each exit that delay.
+    """
+    deadline_s = _release_times_s.pop(socket, -math.inf) + BIND_TIMEOUT_S
+    host = _parse_host(socket)
+    family = AF_INET if host.version == 4 else AF_INET6
+    _, _, port = socket.rpartition(":")
+    while time.monotonic() < deadline_s:
+        with suppress(OSError), closing(SocketType(family, SOCK_DGRAM)) as probe:
+            probe.bind((str(host), int(port)))
+            return
+        gc.collect()  # The traceback of a failed request refers to its connection, which also keeps the port.
+        await asyncio.sleep(REBIND_PERIOD_S)
 
 
 async def refuse_all(endpoint: Any) -> None:

@@ -32,7 +32,7 @@ from spikemesh.swarm.transport.base import (
 from spikemesh.swarm.transport.binding import IROH_ERRORS, free_canceled_results, speed_up_writes
 from spikemesh.swarm.transport.connection import Connection, WireBytes, accept_connection
 from spikemesh.swarm.transport.dialing import Dialer
-from spikemesh.swarm.transport.endpoint import bind_endpoint, find_address, refuse_all
+from spikemesh.swarm.transport.endpoint import bind_endpoint, find_address, refuse_all, release_endpoint
 from spikemesh.swarm.transport.inflight import InFlightRequests
 from spikemesh.swarm.transport.pool import ConnectionPool
 from spikemesh.swarm.transport.rate_limit import RateLimiter
@@ -268,14 +268,16 @@ class P2PTransport:
         self._pool.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
         # Those attempts no longer matter, so the timeout cuts that wait short.
-        closings = [endpoint.close() for endpoint in (self._endpoint, self._dialer.scout) if endpoint is not None]
+        endpoints = [endpoint for endpoint in (self._endpoint, self._dialer.scout) if endpoint is not None]
+        closings = [endpoint.close() for endpoint in endpoints]
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*closings, return_exceptions=True), CLOSE_WAIT_S)
         for task in [*self._tasks]:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.statistics()  # This saves the endpoint's counters.
-        # iroh keeps the port until the last reference is gone.
+        for endpoint in endpoints:
+            release_endpoint(endpoint)
         self._endpoint = None
         self._dialer.endpoint = None
         self._dialer.scout = None

@@ -108,9 +108,9 @@ def join(
         str | None,
         typer.Argument(
             metavar="[RUN]",
-            help="To join for the first time, give a ticket: an invitation string that a participant prints with "
-            "`spikemesh ticket`. To start a node that already exists, give its folder or the ticket again. Default: "
-            "the node that has joined without --folder.",
+            help="To join for the first time, give the URL of the run's page, or a ticket: an invitation string from "
+            "`spikemesh ticket`. To start a node that already exists, give that again, or its folder. Default: the "
+            "node that has joined without --folder.",
         ),
     ] = None,
     data: Annotated[
@@ -196,6 +196,15 @@ def join(
     ] = None,
     bucket: Annotated[list[str] | None, _option(NETWORK, BUCKET_HELP, metavar="URL")] = None,
     max_mbit: Annotated[float | None, _option(NETWORK, "Upload limit in Mbit/s. Default: 0 (no limit).", min=0)] = None,
+    link: Annotated[
+        str | None,
+        _option(
+            NETWORK,
+            "A sealer's download and upload speeds in Mbit/s, which set how many guests it takes. Default: 100/20, or "
+            "1000/1000 without relays.",
+            metavar="DOWN/UP",
+        ),
+    ] = None,
     keep_gb: Annotated[
         float | None,
         _option(
@@ -229,22 +238,6 @@ def join(
     tensorboard: Annotated[
         Path | None, _option(OUTPUT, "Write TensorBoard logs to this folder.", metavar="DIR", file_okay=False)
     ] = None,
-    page: Annotated[
-        Path | None,
-        _option(
-            OUTPUT,
-            "Keep a static web page that recruits volunteers in this HTML file. Only for the admin's node or a sealer "
-            "of a public run. It publishes this node's address, and needs --installer.",
-            metavar="FILE",
-            dir_okay=False,
-        ),
-    ] = None,
-    installer: Annotated[
-        str | None, _option(OUTPUT, "Where you serve the result of `make installer`, for --page.", metavar="URL")
-    ] = None,
-    page_sample: Annotated[
-        bool | None, _option(OUTPUT, "Show text from the model on the page. Default: --page-sample.")
-    ] = None,
     verbose: Annotated[bool, _option(OUTPUT, "Print all events, not only the important ones.", "--verbose")] = False,
     quiet: Annotated[bool, _option(OUTPUT, "Print only errors.", "--quiet")] = False,
     json_lines: Annotated[bool, _option(OUTPUT, "Print every event as a line of JSON.", "--json-lines")] = False,
@@ -255,7 +248,7 @@ def join(
     (its peers) and merges their updates into its model. End it with Ctrl-C or `spikemesh stop`, and run the same
     command again to resume.
 
-    Options for data, compute, schedule, network, TensorBoard and the page are saved in the node's folder and reused on
+    Options for data, compute, schedule, network and TensorBoard are saved in the node's folder and reused on
     later starts. Use `spikemesh config FOLDER` to show or reset them.
 
     Under `torchrun`, all processes form one worker and split each batch between them.
@@ -263,7 +256,7 @@ def join(
     \b
     Examples:
       spikemesh join my-run
-      spikemesh join TICKET
+      spikemesh join https://example.org/my-run
       spikemesh join TICKET --data ./books
       spikemesh join TICKET --hours 22-7 --max-mbit 5
       torchrun --nproc-per-node 2 -m spikemesh join my-run
@@ -289,13 +282,11 @@ def join(
         "bucket": parse_bucket_urls(bucket),
         "relay": parse_relays(relay),
         "max-mbit": max_mbit,
+        "link": link,
         "name": name,
         "keep-gb": keep_gb,
         "restore-gb": restore_gb,
         "tensorboard": tensorboard and encode_path(tensorboard),
-        "page": page and encode_path(page),
-        "installer": installer,
-        "page-sample": page_sample,
     }
     options = {name: value for name, value in options.items() if value is not None}
     for option, value in options.items():
@@ -314,13 +305,9 @@ def join(
         target = (folder or find_default_folder()) if run is None else run
         check_run = None if model is None else make_file_check(model)
         setup = prepare_join(target, folder, options, prepare, model=LANGUAGE_MODEL, check_run=check_run)
-    public_page = None
-    if setup.config.page:
-        from spikemesh.ui.dashboard.public import PublicPage
-
-        public_page = PublicPage(setup.folder, setup.config)
     is_unattended = quiet or json_lines or exit_on_eof or "TORCHELASTIC_RUN_ID" in os.environ
-    if name is None and not setup.folder.has_genesis and not is_unattended and can_prompt():
+    is_new = not setup.folder.has_genesis and setup.folder.read_origin() is None
+    if name is None and is_new and not is_unattended and can_prompt():
         setup = replace(setup, config=setup.config.with_options({"name": ask_for_name()}))
     context.with_resource(watch_for_stop(setup.folder.path, signal_main_thread))
     if setup.training is not None:
@@ -330,6 +317,8 @@ def join(
         print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True)
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
     listeners = [listener]
-    if public_page is not None:
-        listeners.append(context.with_resource(public_page.keep_current(listener)))
+    if setup.folder.has_genesis and setup.folder.read_genesis().is_public:
+        from spikemesh.ui.site.folder import keep_site_current
+
+        listeners.append(context.with_resource(keep_site_current(setup.folder, listener)))
     shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=listeners))

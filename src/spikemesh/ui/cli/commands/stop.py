@@ -21,7 +21,8 @@ def stop(folder: Annotated[Path | None, NODE_ARGUMENT] = None) -> None:
     """
     folder = folder or find_default_folder()
     if not is_locked(folder):
-        RunFolder.open_existing(folder)  # A mistyped name must not look like success.
+        if RunFolder(folder).read_origin() is None:
+            RunFolder.open_existing(folder)  # A mistyped name must not look like success.
         print(f"the node in {escape_name(folder)} is not running")
         return
     print(f"stopping the node in {escape_name(folder)}, which may take a few minutes for a large model", flush=True)

@@ -21,10 +21,9 @@ from rich.text import Text
 
 from spikemesh.errors import StoreError, TicketError
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import check_bind, check_ticket_prefix, find_folder
-from spikemesh.run.default_folder import get_default_folder
+from spikemesh.run.config.parsing import check_bind, find_folder
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import Ticket, decode_ticket
+from spikemesh.swarm.codec import Ticket
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.commands.doctor import machine
 from spikemesh.ui.cli.commands.doctor.bench import run_benchmark
@@ -185,13 +184,11 @@ def _resolve_target(run: str | None, folder: Path | None) -> tuple[RunFolder, Ti
     """Return the node's folder, which may not exist yet, and the ticket if `run` is one."""
     if run is None:
         return RunFolder(folder or Path()), None
+    from spikemesh.run.target import resolve_target
+
     path = find_folder(run)
-    if path is not None:
-        return RunFolder.open_existing(path), None
-    ticket = decode_ticket(str(check_ticket_prefix(run)))
-    run_folder = RunFolder(folder or get_default_folder(ticket.run_id))
-    run_folder.require_joinable(ticket.run_id)
-    return run_folder, ticket
+    target = resolve_target(run, path or folder)
+    return target.folder, None if path is not None and target.folder.has_genesis else target.ticket
 
 
 def _list_contacts(run_folder: RunFolder, ticket: Ticket | None, config: NodeConfig) -> Contacts:
@@ -207,9 +204,10 @@ def _list_contacts(run_folder: RunFolder, ticket: Ticket | None, config: NodeCon
     else:
         peers = [to_peer_address(peer) for peer in ticket.peers]
         run_id = ticket.run_id
+    is_public = run_folder.read_origin() is not None if ticket is None else ticket.is_public
     return Contacts(
         run_id=run_id,
-        peers=[peer for peer in peers if peer.addresses or peer.relay_url],
+        peers=[peer for peer in peers if peer.has_route or is_public],
         buckets=config.bucket,
         relay=config.relay,
         has_run=ticket is None,

@@ -1,0 +1,163 @@
+"""Resolve what a user has asked to join: a node's folder, a ticket, or the URL of a public run's page.
+
+A page has the run's current ticket beside it. Its host is trusted only once to say which run that is. See
+docs/design/one-pc.md.
+"""
+
+from __future__ import annotations
+
+import http.client
+import ipaddress
+import re
+import threading
+import urllib.request
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from spikemesh.errors import TicketError, TransportError
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
+from spikemesh.run.default_folder import get_default_folder, get_nodes_folder
+from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.codec import Ticket, decode_ticket
+from spikemesh.swarm.codec.ticket import MAX_TICKET_CHARS
+
+TICKET_NAME = "ticket.txt"
+TIMEOUT_S = 15.0
+
+
+class Target(NamedTuple):
+    """A node's folder, which may not exist yet, its ticket if it has one, and the URL that the ticket came from."""
+
+    folder: RunFolder
+    ticket: Ticket | None = None
+    ticket_url: str = ""
+
+    def apply_ticket(self, config: NodeConfig) -> NodeConfig:
+        """Return the node's options with the ticket's buckets and relays."""
+        if self.ticket is None:
+            return config
+        origin = self.folder.read_origin()
+        return config.with_ticket(self.ticket, None if origin is None else decode_ticket(origin.ticket))
+
+
+def resolve_target(run: str | Path, folder: Path | None) -> Target:
+    """Resolve `run`, and the `folder` that the user may have chosen for a ticket or a URL. This writes nothing.
+
+    Raises:
+        TicketError: If `run` is none of the three, or if `folder` belongs to another run.
+        TransportError: If a new node cannot read the page.
+    """
+    ticket_url = get_ticket_url(str(run)) if is_url(run) else ""
+    path = _find_pinned_folder(ticket_url, folder) if ticket_url else find_folder(run)
+    if path is None:
+        ticket = fetch_ticket(ticket_url) if ticket_url else decode_ticket(str(check_ticket_prefix(run)))
+        run_folder = RunFolder(folder or get_default_folder(ticket.run_id))
+        run_folder.require_joinable(ticket.run_id)
+        return Target(run_folder, ticket, ticket_url)
+
+    if folder is not None and folder.resolve() != path.resolve():
+        problem = f"a separate folder applies only to a ticket, but {path} is a node's folder."
+        raise TicketError(problem, hint="Omit --folder.")
+    origin = RunFolder(path).read_origin()
+    if origin is None:
+        return Target(RunFolder.open_existing(path))
+    return Target(RunFolder(path), decode_ticket(origin.ticket), origin.ticket_url)
+
+
+def is_url(run: str | Path) -> bool:
+    return re.match(r"[A-Za-z]{2,}://", str(run)) is not None
+
+
+def get_ticket_url(page_url: str) -> str:
+    """Return the URL of the ticket beside a page. All spellings of one page's URL give the same result.
+
+    Raises:
+        TicketError: If the URL is malformed or is not protected by HTTPS.
+    """
+    if not _is_protected(page_url):
+        raise TicketError(
+            "a run's page needs a valid https:// URL without a password. Over plain HTTP, anyone on the way could "
+            "replace the run.",
+            hint="Copy the URL from your browser, or pass the run's ticket.",
+        )
+    parts = urlsplit(page_url)
+    parent, _, name = parts.path.rpartition("/")
+    names_file = name == TICKET_NAME or name.endswith((".html", ".htm"))
+    folder = parent if names_file else parts.path.rstrip("/")
+    return f"{parts.scheme}://{parts.netloc.lower()}{folder}/{TICKET_NAME}"
+
+
+def _find_pinned_folder(ticket_url: str, folder: Path | None) -> Path | None:
+    """Return `folder`, or else a default folder, if its node has joined through this URL."""
+    candidates = sorted(get_nodes_folder().glob("*")) if folder is None else [folder]
+    for path in candidates:
+        origin = RunFolder(path).read_origin()
+        if origin is not None and origin.ticket_url == ticket_url:
+            return path
+    return None
+
+
+def _is_protected(url: str) -> bool:
+    """Return whether `url` is well-formed, and either uses HTTPS or stays on this machine."""
+    try:
+        parts = urlsplit(url)
+        if not parts.hostname or parts.port == 0 or "@" in parts.netloc or not re.fullmatch("[!-~]+", url):
+            return False
+        if parts.scheme == "http":
+            return parts.hostname == "localhost" or ipaddress.ip_address(parts.hostname).is_loopback
+        return parts.scheme == "https"
+    except ValueError:
+        return False
+
+
+class _RedirectHandler(urllib.request.HTTPRedirectHandler):
+    def redirect_request(
+        self, req: urllib.request.Request, fp: Any, code: int, msg: str, headers: Any, newurl: str
+    ) -> urllib.request.Request | None:
+        fp.close()  # The base class would read the whole body, however long it is.
+        leaves_https = req.type == "https" and urlsplit(newurl).scheme != "https"
+        if leaves_https or not _is_protected(newurl):
+            raise ValueError("it redirects to a URL without HTTPS")
+        return super().redirect_request(req, fp, code, msg, headers, newurl)
+
+
+def fetch_ticket(ticket_url: str) -> Ticket:
+    """Download the ticket of a public run.
+
+    Raises:
+        TransportError: If the download fails, or takes longer than `TIMEOUT_S`.
+        TicketError: If the file is not such a ticket.
+    """
+    # A socket's timeout applies to each read, so only a thread can put a limit on a host that sends byte by byte.
+    download: Future[bytes] = Future()
+    threading.Thread(target=_download, args=(ticket_url, download), name="page", daemon=True).start()
+    try:
+        data = download.result(TIMEOUT_S)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        reason = str(error) or "timed out"
+        hint = "Check the URL and your connection."
+        raise TransportError(f"cannot read {ticket_url}: {reason[:200]!r}.", hint=hint) from error
+
+    text = data.decode(errors="replace").strip()
+    try:
+        ticket = decode_ticket(text)
+    except TicketError as error:
+        hint = "Check that this is the URL of the run's page, and use the commands on that page."
+        raise TicketError(f"cannot use {ticket_url}: {error.problem}", hint=hint) from error
+    if ticket.invite is not None or not ticket.is_public:
+        raise TicketError(f"{ticket_url} holds a private ticket, which must not be posted.", hint="Tell the organizer.")
+    return ticket
+
+
+def _download(url: str, download: Future[bytes]) -> None:
+    proxies = urllib.request.getproxies() if url.startswith("https:") else {}  # Plain HTTP must stay on this machine.
+    opener = urllib.request.build_opener(_RedirectHandler, urllib.request.ProxyHandler(proxies))
+    request = urllib.request.Request(url, headers={"User-Agent": "spikemesh", "Cache-Control": "no-cache"})
+    try:
+        with opener.open(request, timeout=TIMEOUT_S) as response:
+            download.set_result(response.read(MAX_TICKET_CHARS + 1))
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        download.set_exception(error)

@@ -1,0 +1,128 @@
+"""What a node of a public run does while no sealer responds: it keeps trying, and looks for a new ticket.
+
+A new ticket may name other relays, which an open transport cannot adopt. `TicketChanged` therefore makes
+`join.run_node` open the node again, as if its user had passed that ticket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from spikemesh.errors import OtherProtocol, PeerUnreachable, TicketError, TransportError
+from spikemesh.notices import Code, Notice
+from spikemesh.run.folder import Origin
+from spikemesh.run.target import fetch_ticket
+from spikemesh.swarm.clock import Clock
+from spikemesh.swarm.codec import Ticket, decode_ticket
+from spikemesh.swarm.events import EventBus
+from spikemesh.swarm.node import Node
+from spikemesh.utils.units import format_duration
+
+FIRST_RETRY_S = 1.0
+MAX_RETRY_S = 20.0
+PAGE_PERIOD_S = 60.0
+REMINDER_PERIOD_S = 600.0
+
+T = TypeVar("T")
+
+
+class TicketChanged(Exception):
+    """The run's page has another ticket for the same run."""
+
+    def __init__(self, ticket: Ticket, ticket_url: str) -> None:
+        self.ticket = ticket
+        self.ticket_url = ticket_url
+
+
+class TimeLimit(Exception):
+    """The `--for` duration has passed."""
+
+
+class Waiter:
+    """Waits for the sealers of the public run that the node has joined through `origin`.
+
+    Args:
+        origin: None if the node has not joined a public run. It then neither retries nor reads a page.
+        deadline_s: The value of `Clock.boottime_s()` at which the node stops.
+    """
+
+    def __init__(self, origin: Origin | None, clock: Clock, events: EventBus, deadline_s: float | None = None) -> None:
+        self._origin = origin
+        self._clock = clock
+        self._events = events
+        self._deadline_s = deadline_s
+        self._next_read_s = -math.inf
+        self._last_problem = ""
+
+    async def retry(self, download: Callable[[], Awaitable[T]]) -> T:
+        """Call `download` until a peer delivers, or raise `TicketChanged` or `TimeLimit`."""
+        start_s = self._clock.boottime_s()
+        next_reminder_s = start_s
+        delay_s = FIRST_RETRY_S
+        while True:
+            try:
+                return await download()
+            except PeerUnreachable as error:
+                if self._origin is None or isinstance(error, OtherProtocol):
+                    raise
+                problem = error.problem
+
+            now_s = self._clock.boottime_s()
+            if now_s >= next_reminder_s:
+                next_reminder_s = now_s + REMINDER_PERIOD_S
+                self._events.emit(_describe_wait(now_s - start_s, problem))
+            if self._deadline_s is not None and now_s >= self._deadline_s:
+                self._events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, "reached the time limit; stopping"))
+                raise TimeLimit
+            # The jitter keeps a night's newcomers from arriving in the same second.
+            await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
+            delay_s = min(2 * delay_s, MAX_RETRY_S)
+            await self._read_page()
+
+    async def watch_page(self, node: Node) -> None:
+        """Read the page whenever a running node reaches no sealer, until that raises `TicketChanged`."""
+        while self._origin is not None and self._origin.ticket_url:
+            await self._clock.sleep(MAX_RETRY_S)
+            # A sealer counts itself, because the page's host must not be able to move it to another relay.
+            reachable = {node.id, *(peer.address.id for peer in node.peers.reachable())}
+            if reachable.isdisjoint(node.ledger.roster.sealers):
+                await self._read_page()
+
+    async def _read_page(self) -> None:
+        origin = self._origin
+        if origin is None or not origin.ticket_url or self._clock.boottime_s() < self._next_read_s:
+            return
+        self._next_read_s = self._clock.boottime_s() + PAGE_PERIOD_S
+        try:
+            ticket = await asyncio.to_thread(fetch_ticket, origin.ticket_url)
+        except (TransportError, TicketError) as error:
+            self._warn_once(error.problem, "This node keeps the ticket that it has.")
+            return
+
+        ticket = replace(ticket, buckets=())  # The node would use a bucket with its owner's credentials.
+        if ticket.run_id != origin.run_id:
+            hint = "This node stays with its own. If you trust the new run, join it in another folder (--folder)."
+            self._warn_once(f"{origin.ticket_url} now names a different run", hint)
+        elif ticket != decode_ticket(origin.ticket):
+            self._events.emit(Notice.info(Code.TICKET_CHANGED, "the run's page has a new ticket; reconnecting"))
+            raise TicketChanged(ticket, origin.ticket_url)
+
+    def _warn_once(self, problem: str, hint: str) -> None:
+        if problem != self._last_problem:
+            self._events.emit(Notice.warning(Code.PAGE_TICKET_UNUSABLE, problem, hint=hint))
+        self._last_problem = problem
+
+
+def _describe_wait(waited_s: float, problem: str) -> Notice:
+    if waited_s >= REMINDER_PERIOD_S:
+        return Notice.warning(Code.WAITING_FOR_RUN, f"still waiting for the run after {format_duration(waited_s)}")
+    return Notice.warning(
+        Code.WAITING_FOR_RUN,
+        f"waiting for the run to come online: {problem}",
+        hint="The organizer's computer may be asleep. Leave this running, and it continues by itself. Ctrl-C stops it.",
+    )

@@ -1,0 +1,117 @@
+"""A ticket that was posted before the run's first start outlives the sleep, death and moves of its only sealer."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import spikemesh
+from spikemesh.notices import Code
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import get_public_ticket
+from spikemesh.run.target import TICKET_NAME
+from spikemesh.swarm.codec import decode_ticket
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
+from tests.hang import wait_until
+from tests.network.lab import Host, Lab, run
+from tests.network.test_relay import RelayProcess, with_public_relays
+
+pytestmark = pytest.mark.long
+
+
+def serve_on_loopback(stack: ExitStack, host: Host, folder: Path) -> str:
+    command = [*host.prefix, sys.executable, "-u", "-m", "http.server", "--bind", "127.0.0.1", "-d", folder, "8000"]
+    server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+    stack.callback(server.kill)
+    assert server.stdout is not None and server.stdout.readline()
+    return "http://127.0.0.1:8000/"
+
+
+def count_credit(guest: NodeProcess) -> int:
+    stats = guest.statistics()
+    return 0 if stats is None else stats.num_own_updates
+
+
+def is_paused(guest: NodeProcess) -> bool:
+    stats = guest.statistics()
+    reason = stats and stats.worker and stats.worker.pause_reason
+    return bool(reason and reason.code == Code.PAUSED_FOR_SEALER)
+
+
+def test_guests_find_a_sealer_that_returns_with_another_address_and_relay(lab: Lab, tmp_path: Path) -> None:
+    homes = [lab.host(name, nat=True) for name in ("sealer", "guest", "newcomer")]
+    network = homes[0].public.rpartition(".")[0]
+    # The last byte of the sealer's address is 2 at first, and rises with each move.
+    east = RelayProcess(lab.host("east"), f"{network}.4=1.5")
+    west = RelayProcess(lab.host("west"), f"{network}.2=1.5", f"{network}.3=1.5")
+    spikemesh.create(tmp_path / "sealer", preset="tiny", public=True, tokens="20M", overrides={"outer.round_s": 4})
+    ticket = get_public_ticket(RunFolder(tmp_path / "sealer"))
+    (tmp_path / "posted").mkdir()
+    (tmp_path / "posted" / TICKET_NAME).write_text(ticket)
+
+    def get_program(home: Host) -> list[str]:
+        return [*with_public_relays(home, east.url, west.url), sys.executable, "-m", "spikemesh"]
+
+    def make_node(home: Host, *options: str) -> NodeProcess:
+        return NodeProcess(RunFolder(tmp_path / home.name), ["--threads", "1", *options], get_program(home))
+
+    def wait_for(condition: Callable[[], bool], what: str) -> None:
+        def check() -> bool:
+            for node in swarm:
+                node.check()
+            return condition()
+
+        wait_until(check, lambda: what)
+
+    def wait_for_new_work(node: NodeProcess) -> None:
+        before = count_credit(node)
+        wait_for(lambda: count_credit(node) >= before + 2, f"the credit of the {node.name}")
+
+    def wait_for_home(relay: RelayProcess) -> None:
+        wait_for(lambda: decode_ticket(sealer.wait_for_ticket()).peers[0].relay_url == relay.url, "the home relay")
+
+    with ExitStack() as stack:
+        for relay in (east, west):
+            relay.start()
+            stack.callback(relay.kill)
+        sealer = make_node(homes[0], "--no-train", "--bind", "0.0.0.0:4433")
+        guest = make_node(homes[1], "--nice", "0")
+        newcomer = make_node(homes[2], "--nice", "0")
+        swarm = stack.enter_context(LocalSwarm([sealer, guest, newcomer]))
+        sealer.start(str(sealer.folder.path))
+        wait_for_home(east)
+        guest.start(ticket)
+        wait_for_new_work(guest)
+
+        assert sealer.pid is not None
+        os.kill(sealer.pid, signal.SIGSTOP)
+        wait_for(lambda: is_paused(guest), "the pause")
+        newcomer.start(serve_on_loopback(stack, homes[2], tmp_path / "posted"))
+        wait_for(lambda: "waiting for the run" in newcomer.log_path.read_text(), "the newcomer's notice")
+        newcomer.request_stop()
+        newcomer.wait_until_stopped()
+        lab.change_address(homes[0])
+        os.kill(sealer.pid, signal.SIGCONT)
+        wait_for_new_work(guest)
+
+        sealer.kill()
+        wait_for(lambda: is_paused(guest), "the pause")
+        newcomer.start(str(newcomer.folder.path))
+        lab.change_address(homes[0])
+        for path in list(sealer.folder.path.rglob("peers.json")):  # The guest has to find the sealer, not the reverse.
+            path.unlink()
+        sealer.start(str(sealer.folder.path))
+        wait_for_home(west)
+        wait_for_new_work(guest)
+        wait_for_new_work(newcomer)
+
+        # This opens the node's fixed port twice, and dials peers that are gone.
+        swarm.stop()
+        run(*get_program(homes[0]), "admin", "steer", str(sealer.folder.path), "--tokens", "30M", "--yes")
