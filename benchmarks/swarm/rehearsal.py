@@ -69,7 +69,7 @@ def play(report: Report, plan: Plan, output: Path) -> None:
         host = stack.enter_context(serve_installer(CACHE))
         start_s = time.monotonic()
         world = World(stack, CACHE, output, [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"])
-        rehearsal = Rehearsal(world, plan, host.variables)
+        rehearsal = Rehearsal(world, plan, host)
         rehearsal.play()
         duration_s = time.monotonic() - start_s - rehearsal.install_s
 
@@ -82,7 +82,7 @@ def play(report: Report, plan: Plan, output: Path) -> None:
     report.record("averaged", server.num_averaged, "pools", note=f"of {server.num_pools}, because of the partition")
     for name, stats in final.items():
         if stats.guest is not None:
-            note = f"{stats.guest.num_unused} of {stats.guest.num_submitted} since its last start were not used"
+            note = f"{stats.guest.num_unused} of {stats.guest.num_submitted} were not used"
             report.at_least(f"credit.{name}", stats.guest.num_credited_updates, "updates", target=1, note=note)
     for point in server.validation_curve:
         report.record(f"validation.{point.num_tokens}", point.bits_per_byte, BPB, note="as signed by a sealer")

@@ -158,7 +158,9 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
 
 def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
     guest = GuestStatistics(num_submitted=3, num_pending=1, num_unused=2, credit_in_s=40.0)
-    pooling = PoolingStatistics(num_pools=7, round_s=300.0, round_left_s=20.0, num_places=5, num_placed=4, num_waiting=3)
+    pooling = PoolingStatistics(
+        num_pools=7, round_s=300.0, round_left_s=20.0, num_places=5, num_placed=4, num_waiting=3
+    )
     write_statistics(tmp_path, replace(make_statistics(), guest=guest, pooling=pooling))
     shutil.copy(finished_run / "members.json", tmp_path)
     with serve_dashboard(tmp_path) as url:

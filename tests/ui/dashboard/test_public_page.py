@@ -147,7 +147,7 @@ def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFold
     page.clock.set_fixed_time(state["frozen_s"])
     show_state(page, state, is_running=True, num_tokens=HOUR_S, budget_tokens=11 * HOUR_S, pace=pace)
     assert "is open" in page.inner_text("#summary") and "In 10 h" in get_fact(page, "Expected end").inner_text()
-    for age_s, age in ((3 * HOUR_S, "3 h"), (3 * DAY_S, "3 d")):
+    for age_s, age in ((3 * HOUR_S, "3 h"), (3 * DAY_S, "3 days")):
         page.clock.set_fixed_time(state["frozen_s"] + age_s)
         page.reload()
         assert page.inner_text("#summary") == f"This page was written {age} ago."

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
-from spikemesh.run.monitor.steering import find_spike
+from spikemesh.run.monitor.steering import find_divergence
 from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
@@ -115,7 +115,8 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
     if worker is None and stats.progress >= 1:
         return describe_finished(stats, folder)
     if worker is None:
-        return Notice.info(Code.FOLLOWING, f"this node is following the run {others}, without training", hint=hint)
+        activity = "sealing" if stats.role == "sealer" else "following"
+        return Notice.info(Code.FOLLOWING, f"this node is {activity} the run {others}, without training", hint=hint)
     if worker.state == "done":
         return describe_finished(stats, folder)
     if worker.pause_reason is not None:
@@ -280,8 +281,8 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
 
 def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
     sealing = stats.sealing
-    if spike := find_spike(stats):
-        yield spike
+    if divergence := find_divergence(stats):
+        yield divergence
     if sealing.wrong_sum_signer:
         yield Notice.error(
             Code.WRONG_SUM,

@@ -33,7 +33,8 @@ const charts = {
 };
 
 function labelNode(tag, id, name) {
-  const shown = id === state.node.id ? `${name || "this node"}${name && " (you)"}` : name;
+  const ownName = state.node.name ? `${state.node.name} (you)` : "this node";
+  const shown = id === state.node.id ? ownName : name;
   return element(
     tag,
     { className: "node", title: `${name} ${id}` },

@@ -30,7 +30,7 @@ function formatBytes(bytes) {
 
 function formatDuration(seconds) {
   const [unit, length] = [
-    ["d", 86400],
+    ["days", 86400],
     ["h", 3600],
     ["min", 60],
   ].find(([, s]) => seconds >= 2 * s) ?? ["s", 1];
