@@ -12,6 +12,7 @@ from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.plan.speedups import MEASURED_SPEEDUPS
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.swarm.pooling.link import FAST_LINK
 from spikemesh.utils.units import format_count, format_tokens
 
 DATA_GB = 1000
@@ -76,7 +77,7 @@ def render_settings() -> str:
 def render_public() -> str:
     rows = []
     for count in (10, 50, 200):
-        plan = _plan(num_workers=count, is_public=True, num_sealers=NUM_SEALERS)
+        plan = _plan(num_workers=count, is_public=True, num_sealers=NUM_SEALERS, link=FAST_LINK)
         timing = plan.timing
         guest_gb = f"{timing.download_bytes_per_day / 1e9:.0f}", f"{timing.upload_bytes_per_day / 1e9:.0f}"
         sealer_mbit = f"{8 * plan.sealers.download_bytes_per_s / 1e6:.0f}"

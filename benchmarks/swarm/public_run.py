@@ -13,6 +13,7 @@ The parts are:
     relaying     the lag and the traffic of that swarm, and how long a newcomer takes (simulated)
     no_relaying  the same, if nodes download and upload as in a private run
     bad_guests   a smaller swarm, in which strangers stall, lie and occupy the sealers
+    one_pc       one sealer on a home line with `1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
 
 The first four need the books, and `honest_work` also needs the stories. They cache each run in
 benchmarks/results/public_run. The benchmark `speedup` measures how much honest guests learn.
@@ -30,6 +31,7 @@ from benchmarks.swarm.public_run_parts.attacks import measure_attacks, measure_m
 from benchmarks.swarm.public_run_parts.costs import measure_sealer, measure_traffic
 from benchmarks.swarm.public_run_parts.flood import measure_flood
 from benchmarks.swarm.public_run_parts.honest_work import measure_honest_work
+from benchmarks.swarm.public_run_parts.one_pc import measure_one_pc
 from benchmarks.swarm.public_run_parts.processes import measure_processes
 from benchmarks.swarm.public_run_parts.relaying import measure_bad_guests, measure_no_relaying, measure_relaying
 
@@ -45,6 +47,7 @@ PARTS: dict[str, Callable[[Report], None]] = {
     "relaying": measure_relaying,
     "no_relaying": measure_no_relaying,
     "bad_guests": measure_bad_guests,
+    "one_pc": measure_one_pc,
 }
 """Each part is a function of a module in `public_run_parts`, and has a line in the docstring above.
 

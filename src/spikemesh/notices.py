@@ -36,6 +36,7 @@ class Code(StrEnum):
 
     # Events of starting and stopping
     REQUESTING_RUN = auto()
+    WAITING_FOR_PLACE = auto()
     WAITING_FOR_RUN = auto()
     TICKET_CHANGED = auto()
     PAGE_TICKET_UNUSABLE = auto()
@@ -188,7 +189,7 @@ class Code(StrEnum):
     LOSS_RISEN = auto()
 
     # Conditions: problems that the admin should act on
-    VALIDATION_LOSS_SPIKED = auto()
+    TRAINING_DIVERGES = auto()
     WRONG_SUM = auto()
     SUM_UNCHECKED = auto()
     NO_SEALER = auto()

@@ -28,7 +28,6 @@ from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.plan.sealer import COPY_BYTES_PER_S, estimate_device_s
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.memory import PROCESS_BYTES
-from spikemesh.run.costs.capacity import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import (
     DENSE,
     QuantizedDelta,
@@ -48,6 +47,7 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
 from spikemesh.swarm.pooling.batch import Submitted
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
+from spikemesh.swarm.pooling.link import FAST_LINK, PROTOCOL_OVERHEAD
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import REST_RATIO
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, sign_draft
@@ -113,6 +113,7 @@ class Sealer:
             founder=self._identity.id,
             default_invite=Identity.generate().id,
             is_public=True,
+            link=FAST_LINK,
             model={},
             train={},
             outer={},

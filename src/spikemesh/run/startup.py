@@ -46,6 +46,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
@@ -63,6 +64,9 @@ if TYPE_CHECKING:
 
 LONG_OFFLINE_S = 3600.0
 """At startup, the node logs how long it was offline, unless it was offline for at most this many seconds."""
+
+SMALL_MODEL_BYTES = 4_000_000
+"""A guest downloads such a model before it has a place, which would expire sooner than its trainer can start."""
 
 BUCKET_THREADS = 4
 """The size of each bucket's thread pool. Separate pools keep a hanging bucket from blocking the node's disk I/O."""
@@ -135,7 +139,10 @@ async def open_node(
         # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
         deferred_handler = DeferredHandler()
         rate_limiter = RateLimiter.from_mbit(config.max_mbit)
-        async with _listen(folder, config, contact, identity, relays, deferred_handler, rate_limiter) as transport:
+        async with (
+            _listen(folder, config, contact, identity, relays, deferred_handler, rate_limiter) as transport,
+            contextlib.AsyncExitStack() as stack,
+        ):
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             if origin is not None and not folder.has_genesis:  # The node may be stopped before a sealer responds.
@@ -144,6 +151,11 @@ async def open_node(
             genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))
             model = model.for_run(genesis)
             holders = (contact or Contact(expected_run_id, ()))._replace(peers=_list_known_peers(folder, contact))
+            applicant = Applicant(transport, genesis, holders.dialable_peers)
+            is_new_guest = origin is not None and folder.read_node_id() is None and folder.read_invite() is None
+            if is_new_guest and config.train and genesis.init_bytes > SMALL_MODEL_BYTES:
+                await waiter.wait_for_place(applicant)
+                stack.enter_context(applicant.keep_place())
             initial_weights = await load_or_fetch_initial_weights(
                 store, transport, buckets, genesis, holders, events, waiter.retry
             )
@@ -176,6 +188,7 @@ async def open_node(
                 is_training=config.train,
                 events=events,
             )
+            applicant.is_starting = lambda: node.is_training and not node.submitter.has_trainer
             folder.write_node_id(identity.id)
             save_backups(folder)
             _add_buckets(node, config.bucket, buckets)

@@ -21,6 +21,7 @@ from spikemesh.swarm.clock import Clock
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.utils.units import format_duration
 
 FIRST_RETRY_S = 1.0
@@ -76,13 +77,28 @@ class Waiter:
             if now_s >= next_reminder_s:
                 next_reminder_s = now_s + REMINDER_PERIOD_S
                 self._events.emit(_describe_wait(now_s - start_s, problem))
-            if self._deadline_s is not None and now_s >= self._deadline_s:
-                self._events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, "reached the time limit; stopping"))
-                raise TimeLimit
+            self._check_deadline()
             # The jitter keeps a night's newcomers from arriving in the same second.
             await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
             delay_s = min(2 * delay_s, MAX_RETRY_S)
             await self._read_page()
+
+    async def wait_for_place(self, applicant: Applicant) -> None:
+        """Wait while the run is full, or raise `TicketChanged` or `TimeLimit`."""
+        next_reminder_s = -math.inf
+        while not await self.retry(applicant.ask):
+            if self._clock.boottime_s() >= next_reminder_s:
+                next_reminder_s = self._clock.boottime_s() + REMINDER_PERIOD_S
+                text = "the run is full, so this node waits for a place. It neither trains nor downloads the model"
+                hint = "Leave this running, and it starts by itself. Free places are drawn by lot in each round."
+                self._events.emit(Notice.warning(Code.WAITING_FOR_PLACE, text, hint=hint))
+            self._check_deadline()
+            await self._clock.sleep(applicant.period_s)
+
+    def _check_deadline(self) -> None:
+        if self._deadline_s is not None and self._clock.boottime_s() >= self._deadline_s:
+            self._events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, "reached the time limit; stopping"))
+            raise TimeLimit
 
     async def watch_page(self, node: Node) -> None:
         """Read the page whenever a running node reaches no sealer, until that raises `TicketChanged`."""

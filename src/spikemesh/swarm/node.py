@@ -34,6 +34,7 @@ from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.pooling.link import FAST_LINK, Link
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
@@ -92,6 +93,7 @@ class Node:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
         pooling: Lets a sealer screen and pool its guests' updates in a public run.
+        link: The speeds of its connection, which limit the number of its guests.
         score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
@@ -109,6 +111,7 @@ class Node:
         invite: Identity | None = None,
         admin_key: Identity | None = None,
         pooling: PoolingModel | None = None,
+        link: Link = FAST_LINK,
         score: Score | None = None,
         name: str = "",
         is_training: bool = True,
@@ -151,7 +154,7 @@ class Node:
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
-        self.pooler = Pooler(self.context, pooling) if pooling is not None and ledger.genesis.is_public else None
+        self.pooler = Pooler(self.context, pooling, link) if pooling is not None and ledger.genesis.is_public else None
         self.context.pooler = self.pooler
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)

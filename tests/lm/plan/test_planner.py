@@ -17,16 +17,17 @@ from benchmarks.common.report import RESULTS
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
-from spikemesh.lm.plan.sealer import count_needed_sealers, estimate_host_s, estimate_pooling_memory_bytes
+from spikemesh.lm.plan.sealer import estimate_host_s, estimate_pooling_memory_bytes
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.run.config.parsing import parse_tokens
-from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES, PROTOCOL_OVERHEAD
+from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
+from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, MIN_PLACES, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
@@ -40,7 +41,7 @@ class Bigrams(spikemesh.Family):
 
 
 def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
-    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, **changes})
+    scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, "link": FAST_LINK, **changes})
     return plan_run(load_preset(preset, overrides), scenario)
 
 
@@ -180,7 +181,7 @@ def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
     huge = plan(is_public=True, num_workers=2000, num_sealers=32)
     assert huge.timing.download_bytes_per_day == pytest.approx(few.timing.download_bytes_per_day)
     assert huge.timing.upload_bytes_per_day == huge.timing.download_bytes_per_day
-    assert plan(is_public=True, mbit=2, sealer_mbit=50).timing.join_s == math.inf
+    assert plan(is_public=True, mbit=2).timing.join_s == math.inf
 
 
 def test_a_guests_round_is_set_by_time() -> None:
@@ -232,17 +233,38 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
 
 
 def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
-    assert count_needed_sealers(load_preset("nano"), num_guests=3, tokens_per_s=700, mbit=50) == 1
+    assert plan("nano", is_public=True, num_workers=3, tokens_per_s=700, link=HOME_LINK).num_waiting == 0
 
 
-@pytest.mark.parametrize(("num_guests", "sealer_mbit"), [(200, 50), (200, 10), (600, 1000)])
-def test_the_needed_sealers_are_the_fewest_that_keep_up(num_guests: int, sealer_mbit: float) -> None:
-    options = {"is_public": True, "num_workers": num_guests, "sealer_mbit": sealer_mbit}
-    needed = plan(**options)
-    fewer = plan(num_sealers=needed.num_needed_sealers - 1, **options)
-    assert needed.sealers.keeps_up and not fewer.sealers.keeps_up
-    more = plan(num_sealers=needed.num_needed_sealers + 1, **options)
-    assert more.sealers.keeps_up
+def test_guests_without_a_place_do_not_shorten_a_run() -> None:
+    crowded = plan(is_public=True, link=Link(10, 10))
+    num_places = crowded.sealers.num_places
+    assert crowded.num_waiting == 200 - num_places > 0 and crowded.sealers.slowdown == 1
+    assert crowded.timing == plan(is_public=True, link=Link(10, 10), num_workers=num_places).timing
+
+
+@pytest.mark.parametrize("slow", [{"link": Link(16, 1)}, {"link": Link(1, 16)}, {"mbit": 1}])
+def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str, object]) -> None:
+    options = {"is_public": True, "num_workers": MIN_PLACES}
+    assert plan(**options, **slow).timing.duration_s > 2 * plan(**options).timing.duration_s
+
+
+def test_the_plan_of_one_pc_matches_the_simulator() -> None:
+    measured = read_results("public_run.one_pc")
+    sealer = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).sealers
+    assert 50 <= sealer.num_places <= measured["crowd.places"]
+    assert 86_400 * sealer.download_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_download"], rel=0.15)
+    assert 86_400 * sealer.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_upload"], rel=0.15)
+    assert 86_400 * sealer.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.15)
+
+
+def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:  # noqa: F811
+    command = "plan", "--public", "--preset", "25m", "--workers", "50"
+    out = run(*command)[1]
+    assert (
+        "would wait" in out and "would wait" not in run(*command, "--set", re.search(r"outer.round_s=\d+", out)[0])[1]
+    )
+    assert "is spent after" not in run(*command, "--tokens", re.search(r"a day takes (\S+)", out)[1])[1]
 
 
 def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
@@ -262,11 +284,13 @@ def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
 
 def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     command = "plan", "--preset", "10b", "--workers", "200"
-    code, out, _ = run(*command, "--public", "--sealers", "1", "--sealer-mbit", "5")
+    code, out, _ = run(*command, "--public", "--link", "5/5")
     assert code == 0 and "Each sealer" in out and "cannot keep up" in out
     assert "inner_steps" not in out
     result = json.loads(run(*command, "--public", "--json")[1])
-    assert result["sealers"]["num_sealers"] == result["num_needed_sealers"]
+    assert result["sealers"]["num_sealers"] == 1
+    for link in ("100", "0/20", "nan/1", "1/2/3"):
+        assert run(*command, "--public", "--link", link)[0] == 2
     assert run(*command, "--sealers", "3")[0] == 2
 
 

@@ -57,6 +57,7 @@ class LimitedNetwork:
         bytes_per_s: The default speed of a node's link, in each direction.
         blob_scale: Each byte of a blob stands for this many.
         manifest_bytes: What a message with a manifest is larger than it looks, because the real model has more chunks.
+        pair_bytes: The traffic between each two nodes, in both directions.
     """
 
     bytes_per_s: float
@@ -64,6 +65,7 @@ class LimitedNetwork:
     blob_scale: int = 1
     manifest_bytes: int = 0
     transports: dict[bytes, LimitedTransport] = field(default_factory=dict)
+    pair_bytes: Any = field(default_factory=Counter)
 
     async def carry(
         self, sender: LimitedTransport, receiver: LimitedTransport, num_bytes: int, kind: str, connection: _Connection
@@ -80,6 +82,8 @@ class LimitedNetwork:
                     del connection.flows[flow]
                     sent_bytes -= flow.remaining_bytes
         finally:
+            pair = frozenset((sender.address.id, receiver.address.id))
+            self.pair_bytes[pair] += sent_bytes * (1 + ACKNOWLEDGMENT_SHARE)
             sender.sent_bytes[kind] += sent_bytes
             receiver.received_bytes[kind] += sent_bytes
             receiver.sent_bytes[kind] += sent_bytes * ACKNOWLEDGMENT_SHARE

@@ -26,7 +26,7 @@ from spikemesh.swarm.sync import multipart
 from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import PeerAddress
 from tests.support.sim.bandwidth import LimitedTransport
-from tests.support.sim.public_swarm import GENESIS, RUN_ID, PublicSwarm
+from tests.support.sim.public_swarm import PublicSwarm
 
 Misconduct = Literal["stalls", "drips", "lies", "says busy"]
 MISCONDUCTS: tuple[Misconduct, ...] = ("stalls", "drips", "lies", "says busy")
@@ -66,7 +66,7 @@ def misbehave(misconduct: Misconduct) -> Callable[[Node], None]:
     return prepare
 
 
-async def _connect(swarm: PublicSwarm) -> LimitedTransport:
+async def connect(swarm: PublicSwarm) -> LimitedTransport:
     transport = LimitedTransport(swarm.network, swarm.rng.randbytes(32))
     await transport.start(DeferredHandler())
     return transport
@@ -79,8 +79,8 @@ async def _ask(transport: LimitedTransport, victim: PeerAddress, request: Messag
 
 async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
     """Download the same part of the initial weights forever, and claim that it is urgent."""
-    transport = await _connect(swarm)
-    request = GetBlob(hash=GENESIS.init_hash, offset=0, length=multipart.PART_BYTES, is_urgent=True)
+    transport = await connect(swarm)
+    request = GetBlob(hash=swarm.genesis.init_hash, offset=0, length=multipart.PART_BYTES, is_urgent=True)
     while True:
         await _ask(transport, victim, request)
         await asyncio.sleep(1.0)
@@ -88,7 +88,7 @@ async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
 
 async def hold_connection(swarm: PublicSwarm, victim: PeerAddress, period_s: float) -> None:
     """Keep a connection open under a key of its own, and open it again whenever it is closed."""
-    transport = await _connect(swarm)
+    transport = await connect(swarm)
     while True:
         await asyncio.sleep(period_s * swarm.rng.uniform(0.5, 1.5))
-        await _ask(transport, victim, GetGenesis(run_id=RUN_ID))
+        await _ask(transport, victim, GetGenesis(run_id=swarm.run_id))

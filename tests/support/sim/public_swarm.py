@@ -1,12 +1,12 @@
-"""A public run with the sizes and times of the preset `10b`, on real nodes with a model that is 8,192 times smaller.
+"""A public run with the sizes and times of a large preset, on real nodes with a model that is 8,192 times smaller.
 
 Each byte of a delta, of a chunk or of the initial weights stands for `SCALE` bytes, both on the links and in all of a
 node's limits that are given in bytes. Three things do not shrink with the model, and are replaced:
 
 - A node requests four parts of 1 MiB from a peer at once. They share the link and so arrive together. Here, one request
   for a part of 4 MiB stands for them, and has their timeout.
-- The small model has two chunks instead of 10,516. A node that needs chunks downloads that many stand-ins of the real
-  size, which every node has that has caught up. It then gets the two chunks for free.
+- The small model of `10b` has two chunks, not 10,516. A node that needs chunks downloads that many stand-ins of the
+  real size, which every node has that has caught up. It then gets the two chunks for free.
 - A page of the history is as large as in the real run. Its download is one such stand-in.
 """
 
@@ -17,6 +17,8 @@ import contextlib
 import random
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -24,13 +26,16 @@ import numpy as np
 from blake3 import blake3
 from msgspec.structs import replace
 
+from spikemesh.errors import PeerUnreachable
 from spikemesh.run.bootstrap import Contact, fetch_weights_from_peers
-from spikemesh.swarm.codec import PART_BYTES, compute_run_id
+from spikemesh.swarm.codec import PART_BYTES, Selection, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import compute_default_round_s
+from spikemesh.swarm.pooling.link import Link
+from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.swarm.sync import multipart
 from spikemesh.swarm.sync.catch_up import CatchUp
 from spikemesh.swarm.sync.downloader import Source
@@ -47,11 +52,11 @@ SCALE = 8192
 NUM_PARAMETERS = 689_178_380
 CHUNK_BYTES = 336_000
 LINK_BYTES_PER_S = 50e6 / 8
-SEALER_BYTES_PER_S = 100e6 / 8
+SERVER_LINK = Link(100, 100)
 NUM_SEALERS = 3
 ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
 MERGE_S = 20.0
-"""How long a node takes to merge a pool or to adopt a manifest. It announces neither before that."""
+"""How long a node takes to merge a pool of `10b` or to adopt a manifest. It announces neither before that."""
 CLOSE_S = 240.0
 """How long a sealer takes to screen a batch and to compute its pool."""
 
@@ -65,16 +70,28 @@ SCALED_CONSTANTS = (
 SCALED_PACKAGES = ("spikemesh.swarm.sync", "spikemesh.swarm.roles", "spikemesh.swarm.pooling", "spikemesh.swarm.node")
 
 NUM_COORDINATES = NUM_PARAMETERS // SCALE
-THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
-INITIAL_WEIGHTS = THETA0.tobytes()
-GENESIS = replace(
-    PUBLIC_GENESIS,
-    round_s=ROUND_S,
-    tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
-    init_hash=blake3(INITIAL_WEIGHTS).digest(),
-    init_bytes=len(INITIAL_WEIGHTS),
-)
-RUN_ID = compute_run_id(GENESIS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The real run for which a swarm stands.
+
+    Attributes:
+        assumed_link: What the sealers believe their `sealer_link` to be.
+        guest_links: The guests get these in turn.
+        gossip_mbit: What each node's upload is lowered by, because small messages take no time in the simulator.
+    """
+
+    num_parameters: int = NUM_PARAMETERS
+    num_sealers: int = NUM_SEALERS
+    round_s: float = ROUND_S
+    sealer_link: Link = SERVER_LINK
+    assumed_link: Link = SERVER_LINK
+    guest_links: tuple[Link, ...] = (Link(50, 50),)
+    gossip_mbit: float = 0.0
+
+
+THREE_SERVERS = Setup()
 
 
 @contextlib.contextmanager
@@ -99,19 +116,26 @@ def scale_limits() -> Iterator[None]:
         yield
 
 
-async def offload_slowly(work: Callable[..., Any], /, *args: Any) -> Any:
-    """Run blocking work in the event loop, and let merges and screening take virtual time."""
+async def offload_slowly(size: float, work: Callable[..., Any], /, *args: Any) -> Any:
+    """Run blocking work in the event loop, and let merges and screening take `size` times as long as with `10b`."""
     name = getattr(work, "__name__", "")
     if name == "_insert_within_budget" and args[0]:
         blobs = work.__self__._ledger.store.blobs  # type: ignore[attr-defined]
         for record, delta in args[0]:  # `Ledger.insert` stores the deltas first, and peers can then download them.
             blobs.put_verified(record.body.delta_hash, delta)
-        await asyncio.sleep(MERGE_S)
+        await asyncio.sleep(size * MERGE_S)
     elif name in ("adopt", "_publish"):
-        await asyncio.sleep(MERGE_S)
+        await asyncio.sleep(size * MERGE_S)
     elif name == "close":
-        await asyncio.sleep(CLOSE_S)
+        await asyncio.sleep(size * CLOSE_S)
     return work(*args)
+
+
+async def _retry(request: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    while True:
+        with contextlib.suppress(PeerUnreachable):
+            return await request()
+        await asyncio.sleep(10.0)
 
 
 class _Blobs(MemoryBlobs):
@@ -129,7 +153,7 @@ class _Blobs(MemoryBlobs):
 
 
 class PublicSwarm:
-    """Three sealers and any number of guests. Use it as an async context manager, inside `scale_limits`.
+    """The sealers of a `Setup` and any number of guests. Use it as an async context manager, inside `scale_limits`.
 
     Attributes:
         guests: The honest guests that have caught up, and train.
@@ -137,9 +161,24 @@ class PublicSwarm:
         num_snapshots: How often a node has downloaded the chunks.
     """
 
-    def __init__(self, *, gossip: GossipConfig, seed: int = 0, num_chunks: int = count_chunks(NUM_PARAMETERS)) -> None:
+    def __init__(
+        self, setup: Setup = THREE_SERVERS, *, gossip: GossipConfig, seed: int = 0, num_chunks: int | None = None
+    ) -> None:
+        self._setup = setup
+        num_coordinates = setup.num_parameters // SCALE
+        self.theta0 = np.linspace(-1, 1, num_coordinates, dtype=np.float32)
+        self._initial_weights = self.theta0.tobytes()
+        self.genesis = replace(
+            PUBLIC_GENESIS,
+            round_s=setup.round_s,
+            tensors=(TensorSpec("w", (num_coordinates,), num_coordinates, False),),
+            init_hash=blake3(self._initial_weights).digest(),
+            init_bytes=len(self._initial_weights),
+        )
+        self.run_id = compute_run_id(self.genesis)
         self.rng = random.Random(seed)
-        manifest_bytes = 40 * count_chunks(NUM_PARAMETERS)
+        num_chunks = num_chunks or count_chunks(setup.num_parameters)
+        manifest_bytes = 40 * count_chunks(setup.num_parameters)
         self.network = LimitedNetwork(
             bytes_per_s=LINK_BYTES_PER_S, rng=self.rng, blob_scale=SCALE, manifest_bytes=manifest_bytes
         )
@@ -148,27 +187,29 @@ class PublicSwarm:
         self.lags_s: list[float] = []
         self.num_snapshots = 0
         self._gossip = gossip
-        self._model = QuadraticModel(THETA0)
+        self.model = QuadraticModel(self.theta0)
         stand_ins = (self.rng.randbytes(CHUNK_BYTES // SCALE) for _ in range(num_chunks))
         self._stand_ins = {blake3(data).digest(): data for data in stand_ins}
         self._tasks: list[asyncio.Task[Any]] = []
+        self._stack = contextlib.ExitStack()
         self._next_index = 0
         self._pools: dict[bytes, float] = {}  # When each was signed.
         self._lacking: dict[bytes, list[SimulatedGuest]] = {}
 
     async def __aenter__(self) -> PublicSwarm:
-        for _ in range(NUM_SEALERS):
+        for _ in range(self._setup.num_sealers):
             self.sealers.append(await self.start_node())
         admin = self.sealers[0].admin
         assert admin is not None
         for sealer in self.sealers[1:]:
-            await asyncio.sleep(self.rng.uniform(0, ROUND_S))  # A sealer's rounds begin when it is named.
+            await asyncio.sleep(self.rng.uniform(0, self._setup.round_s))  # A sealer's rounds begin when it is named.
             await admin.apply(AddSealer(sealer.id))
         await asyncio.sleep(5 * self._gossip.period_s)
         self.spawn(self._watch_lags())
         return self
 
     async def __aexit__(self, *_error: object) -> None:
+        self._stack.close()
         for task in self._tasks:
             task.cancel()
         results = await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -187,41 +228,54 @@ class PublicSwarm:
         self._next_index += 1
         return self._next_index - 1
 
-    async def start_node(self, *, has_weights: bool = True, prepare: Callable[[Node], None] | None = None) -> Node:
+    async def start_node(
+        self, *, has_weights: bool = True, needs_place: bool = False, prepare: Callable[[Node], None] | None = None
+    ) -> Node:
         """Start a node that knows only the first sealer. It downloads the initial weights unless it `has_weights`."""
+        setup = self._setup
         index = self.take_index()
         rng = random.Random(self.rng.random())
         contacts = tuple(sealer.transport.address for sealer in self.sealers[:1])
         transport = LimitedTransport(self.network, peer_id(index))
-        if index < NUM_SEALERS:
-            transport.upload_bytes_per_s = SEALER_BYTES_PER_S
-            transport.download_bytes_per_s = SEALER_BYTES_PER_S
+        link = setup.sealer_link if index < setup.num_sealers else setup.guest_links[index % len(setup.guest_links)]
+        transport.upload_bytes_per_s = (link.upload_mbit - setup.gossip_mbit) * 1e6 / 8
+        transport.download_bytes_per_s = link.download_mbit * 1e6 / 8
         handler = DeferredHandler()
         transport.is_member = handler.is_member
         transport.is_established = handler.is_established
         await transport.start(handler)
+        applicant = Applicant(transport, self.genesis, contacts)
+        if needs_place:
+            while not await _retry(applicant.ask):
+                await asyncio.sleep(applicant.period_s)
+            self._stack.enter_context(applicant.keep_place())
         if not has_weights:
-            cache = multipart.MemoryPartCache(2 * GENESIS.init_bytes)
-            await fetch_weights_from_peers(transport, Contact(RUN_ID, contacts), GENESIS, cache, None, rng)
+            cache = multipart.MemoryPartCache(2 * self.genesis.init_bytes)
+            contact = Contact(self.run_id, contacts)
+            await _retry(partial(fetch_weights_from_peers, transport, contact, self.genesis, cache, None, rng))
 
         blobs = _Blobs()
-        blobs.put_verified(GENESIS.init_hash, INITIAL_WEIGHTS)
+        blobs.put_verified(self.genesis.init_hash, self._initial_weights)
         blobs.stand_ins = self._stand_ins if has_weights else {}
         store = MemoryStore()
         store.blobs = blobs
+        # A header does not shrink with the model, and must not cost the sealer places.
+        update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
         node = Node(
             identity=make_identity(index),
-            ledger=Ledger(store, GENESIS, RUN_ID, THETA0, budget_bytes=0),
+            ledger=Ledger(store, self.genesis, self.run_id, self.theta0, budget_bytes=0),
             transport=transport,
             clock=VirtualClock(),
             rng=rng,
             admin_key=ADMIN_KEY if index == 0 else None,
-            pooling=self._model.pooling if index < NUM_SEALERS else None,
+            pooling=self.model.pooling if index < setup.num_sealers else None,
             gossip=self._gossip,
-            offload=offload_slowly,
+            link=Link(*(mbit * update_ratio for mbit in setup.assumed_link)),
+            offload=partial(offload_slowly, setup.num_parameters / NUM_PARAMETERS),
         )
+        applicant.is_starting = lambda: not node.submitter.has_trainer
         # The sealers are the only members. Asking the ledger instead would take a third of the simulation's time.
-        node.peers.is_member = set(map(peer_id, range(NUM_SEALERS))).__contains__  # type: ignore[assignment, method-assign]
+        node.peers.is_member = set(map(peer_id, range(setup.num_sealers))).__contains__  # type: ignore[assignment, method-assign]
         self._use_stand_ins(node, blobs)
         if prepare is not None:
             prepare(node)
@@ -262,6 +316,8 @@ class PublicSwarm:
 
         def are_deltas_cheaper(start: Manifest, manifest: Manifest) -> bool:
             """A newcomer needs the chunks, as it would after the first hours of a run."""
+            if len(node.ledger.records):  # It has joined before the first seal, and computes its chunks.
+                blobs.stand_ins = self._stand_ins
             is_newcomer = not blobs.stand_ins
             return not is_newcomer and CatchUp._are_deltas_cheaper(catch_up, start, manifest)
 
@@ -272,8 +328,14 @@ class PublicSwarm:
     async def add_guests(self, count: int) -> None:
         """Start guests that have the initial weights."""
         for _ in range(count):
-            self.guests.append(SimulatedGuest(await self.start_node(), self._model))
+            self.guests.append(SimulatedGuest(await self.start_node(), self.model))
             self.spawn(self.guests[-1].train())
+
+    async def follow_link(self) -> None:
+        """Be a guest that starts with nothing, waits for a place, and then trains."""
+        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_place=True), self.model)
+        self.guests.append(guest)
+        await guest.train()
 
     async def time_newcomer(self) -> float:
         """Start a node with nothing, and return the seconds until it has all pools that the first sealer has."""
@@ -311,7 +373,7 @@ class PublicSwarm:
             now_s = asyncio.get_running_loop().time()
             for sealer in self.sealers:
                 for record in sealer.ledger.records.iter_newest(NUM_SEALERS):
-                    if record.id not in self._pools:
+                    if record.body.pool is not None and record.id not in self._pools:
                         self._pools[record.id] = record.body.time_s
                         self._lacking[record.id] = list(self.guests)
             for record_id, guests in list(self._lacking.items()):

@@ -218,7 +218,7 @@ def test_guest_without_a_place_pauses_until_it_has_one(tmp_path: Path, monkeypat
             guest = await start_guest(mesh, model, tmp_path)
             await mesh.clock.sleep(2.5 * ROUND_S)
             assert guest.worker.statistics().pause_reason.fields == {"obstacle": "full"}
-            assert not guest.trainer.updates
+            assert not guest.trainer.updates and guest.trainer.step <= 1
         await guest.wait_for_credit(mesh)
         assert guest.worker.statistics().pause_reason is None
 

@@ -1,8 +1,7 @@
-"""A sealer's places for new keys and its log of outcomes stay bounded and fair under a flood of keys."""
+"""A sealer's log of outcomes stays bounded and fair under a flood of keys."""
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import get_args
 
 from msgspec.structs import replace
@@ -11,26 +10,10 @@ from spikemesh.run.monitor.pooling import OBSTACLES, REASONS
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
 from spikemesh.swarm.roles.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, RECENT_ROUNDS, GuestLog
-from spikemesh.swarm.roles.guest_places import NewKeyPlaces
 from spikemesh.swarm.roles.submitter import Obstacle
 from tests.support.sim.fixtures import make_update
 
 KEYS = [number.to_bytes(32) for number in range(600)]
-
-
-def test_best_keys_keep_half_of_the_places_and_the_lot_is_fair_to_the_rest() -> None:
-    reputations = {key: 1.0 + index for index, key in enumerate(KEYS[:MAX_NEW_KEYS])}
-    best = set(KEYS[MAX_NEW_KEYS // 2 : MAX_NEW_KEYS])
-    places = NewKeyPlaces(bytes(32), lambda key: reputations.get(key, 0.0))
-    wins = Counter[bytes]()
-    for _ in range(30):
-        winners = [key for key in KEYS if places.take(key)]
-        assert len(winners) == MAX_NEW_KEYS and best <= set(winners)
-        wins.update(winners)
-        places.renew(set(), lambda key: False)
-    early = sum(wins[key] for key in KEYS[100:350])
-    late = sum(wins[key] for key in KEYS[350:])
-    assert 0.75 < late / early < 1.33, "asking first must not help"
 
 
 def test_flood_does_not_displace_an_established_guest_or_a_persistent_offender() -> None:

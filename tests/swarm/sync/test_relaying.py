@@ -40,13 +40,16 @@ BUSY = Refusal(reason="busy", text="")
 class Server:
     """The uploads of a node whose replies never finish. Peers are numbered."""
 
-    def __init__(self, *, established: Collection[int] = (), is_member: bool = True) -> None:
+    def __init__(
+        self, *, established: Collection[int] = (), placed: Collection[int] = (), is_member: bool = True
+    ) -> None:
         self.now_s = 0.0
         self.is_sending = True
         self.downloader = SimpleNamespace(num_downloaded_bytes=0)
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
         ledger = SimpleNamespace(outbox=Outbox())
         context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member, ledger=ledger)
+        context.pooler = SimpleNamespace(place_holders=[peer.to_bytes(32) for peer in placed])
         peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
         transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
         self._uploads = Uploads(context, peers, transport)
@@ -71,6 +74,16 @@ def test_established_guest_displaces_strangers_but_not_the_reverse() -> None:
     assert all(server.admit(peer) for peer in (*range(NUM_PERMITS), *range(100, 100 + NUM_PERMITS)))
     server.now_s += 10 * TURN_S
     assert not any(server.admit(peer) for peer in range(100))
+
+
+def test_newcomers_with_a_place_displace_strangers_and_the_oldest_keeps_its_permit() -> None:
+    server = Server(placed=range(100, 110))
+    assert all(server.admit(peer) for peer in (0, 1, 101, 102, 100))
+    for junior in range(103, 110):
+        server.now_s += 2 * TURN_S
+        assert not server.admit(0)
+        assert server.admit(junior) and not server.admit(junior - 1)
+        assert server.admit(100)
 
 
 def test_established_keys_that_take_turns_cannot_keep_another_out() -> None:

@@ -27,16 +27,17 @@ import numpy as np
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
-from spikemesh.lm.plan.sealer import SealerPlan, count_needed_sealers, plan_sealer
+from spikemesh.lm.plan.sealer import SealerPlan, plan_sealer
 from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
-from spikemesh.run.costs.capacity import MAX_HOST_BYTES, PROTOCOL_OVERHEAD, VALUE_BYTES, Footprint
+from spikemesh.run.costs.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.pooling.limits import compute_max_update_tokens
+from spikemesh.swarm.pooling.link import HOME_LINK, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 PASS_S_PER_PARAMETER = 25e-9
@@ -81,8 +82,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
         is_public: Whether the workers are guests, whose updates the sealers pool.
-        num_sealers: The number of sealers of a public run. None takes the fewest that keep up.
-        sealer_mbit: Like `mbit`, for the sealers. None uses `mbit`.
+        num_sealers: The number of sealers of a public run.
+        link: The connection of each sealer.
     """
 
     num_workers: int
@@ -93,8 +94,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     keep_gb: float
     restore_gb: float = 0.0
     is_public: bool = False
-    num_sealers: int | None = None
-    sealer_mbit: float | None = None
+    num_sealers: int = 1
+    link: Link = HOME_LINK
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -140,6 +141,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `plan_run`. Sizes and traffic are those of one node."""
 
     scenario: Scenario
+    """Its workers leave out the guests that would wait for a place."""
     size: SizeEstimate
     """The model's size, and the memory that each kind of node needs."""
     disk_bytes: int
@@ -176,8 +178,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     timing: Timing
     sealers: SealerPlan | None
     """The costs of each sealer of a public run."""
-    num_needed_sealers: int | None
-    """The fewest sealers that keep up with a public run. None if no number does, or if the run is private."""
+    num_waiting: int
+    """The number of guests beyond the sealers' places."""
     inputs: tuple[Input, ...]
 
 
@@ -215,12 +217,14 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1)
     update_bytes = footprint.update_bytes
     sealers = None
-    num_needed_sealers = None
+    num_waiting = 0
     if scenario.is_public:
-        mbit = scenario.sealer_mbit or scenario.mbit
-        num_needed_sealers = count_needed_sealers(preset, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
-        num_sealers = scenario.num_sealers or num_needed_sealers or 1
-        sealers = plan_sealer(preset, num_sealers, num_guests=num_workers, tokens_per_s=speed.value, mbit=mbit)
+        sealers = plan_sealer(
+            preset, scenario.num_sealers, num_guests=num_workers, tokens_per_s=speed.value, link=scenario.link
+        )
+        num_waiting = max(0, num_workers - sealers.num_places)
+        num_workers -= num_waiting
+        scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
         each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
         update_bytes = footprint.guest_update_bytes
     round_tokens = each_round.num_tokens
@@ -275,7 +279,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
         timing=timing,
         sealers=sealers,
-        num_needed_sealers=num_needed_sealers,
+        num_waiting=num_waiting,
         inputs=(speed, token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes)),
     )
 
@@ -293,7 +297,8 @@ def _plan_guest_round(preset: Preset, sealers: SealerPlan, *, num_guests: int, t
         round_tokens=preset.train.round_tokens,
     )
     num_tokens = min(possible_tokens, max_tokens)
-    return _Round(num_tokens, pool, num_pools, num_pools, sealers.round_s, is_capped=num_tokens < possible_tokens)
+    round_s = sealers.slowdown * sealers.round_s
+    return _Round(num_tokens, pool, num_pools, num_pools, round_s, is_capped=num_tokens < possible_tokens)
 
 
 def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
@@ -361,8 +366,8 @@ def _estimate_timing(
     }
     max_workers: dict[Resource, int] = {}
     if each_round.fixed_s is not None:
-        # Sealers publish by time, so slower training would not help a guest that cannot keep up with the pools.
-        round_s = each_round.fixed_s
+        # A guest that cannot keep up with the pools pauses, and a sealer without updates publishes nothing.
+        round_s = max(each_round.fixed_s, busy_s["network"], busy_s["merging"])
         busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
     else:
         round_s = max(busy_s.values())

@@ -1,12 +1,14 @@
-"""Estimate what pooling asks of each sealer of a public run, and how many sealers the run needs.
+"""Estimate what pooling asks of each sealer of a public run, and how many guests the sealers carry.
 
 In each round, a sealer downloads one update from each of its guests, screens them on its device, adds them up on its
-CPU and publishes one pool. It is assumed to have the same device as a guest, and not to train.
+CPU and publishes one pool. It is assumed to have the same device as a guest. The traffic leaves room for one
+member with that device, such as the organizer.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import msgspec
 
@@ -14,9 +16,9 @@ from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
-from spikemesh.run.costs.capacity import PROTOCOL_OVERHEAD, WEIGHT_BYTES, estimate_host_bytes
-from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
+from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, compute_default_round_s
+from spikemesh.swarm.pooling.link import PROTOCOL_OVERHEAD, Link, SealerTraffic
 
 CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
@@ -33,10 +35,8 @@ DEVICE_COPIES = 5
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
-MAX_PLANNED_SEALERS = 32
-
-SERVED_COPIES = 3
-"""How often a sealer must upload each of its pools, so that the guests can relay it to each other."""
+RELAYED_SHARE = 0.1
+"""The share of the pairs of nodes that are assumed to need a relay."""
 
 
 class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,19 +44,22 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         num_sealers: The number of sealers for which these figures hold.
+        num_places: The number of guests that they carry together. Further guests wait, and are not in these figures.
         round_s: The length of a round, in which each guest sends one update and each sealer publishes one pool.
         is_stretched: Whether rounds are longer than the run's setting, because the sealer needs that long.
         batch_updates: The number of guests' updates in a pool.
-        loads: The used share of each of a sealer's limits. If one exceeds 1, some of the guests' work is late.
+        loads: The used share of each direction of its link. If one exceeds 1, the guests spend time waiting.
         time_share: The share of its time that a sealer spends on pooling.
         upload_bytes_per_s: The least that it must upload.
         max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
+        relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
         host_bytes: Its main memory while it also scores the validation set, without the GPU's libraries.
         scratch_bytes: The disk space that it needs besides that of any node which does not train.
     """
 
     num_sealers: int
+    num_places: int
     round_s: float
     is_stretched: bool
     batch_updates: int
@@ -66,62 +69,61 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
     download_bytes_per_s: float
     upload_bytes_per_s: float
     max_upload_bytes_per_s: float
+    relay_bytes_per_s: float
     device_bytes: int
     host_bytes: int
     scratch_bytes: int
 
     @property
-    def keeps_up(self) -> bool:
-        return max(self.loads.values()) <= 1
+    def slowdown(self) -> float:
+        """The factor by which a link that is too slow even for the fewest places delays the run."""
+        return max(1.0, *self.loads.values())
 
 
-def count_needed_sealers(preset: Preset, *, num_guests: int, tokens_per_s: float, mbit: float) -> int | None:
-    """Return the fewest sealers that keep up with the guests, or None if not even `MAX_PLANNED_SEALERS` do."""
-    for num_sealers in range(1, MAX_PLANNED_SEALERS + 1):
-        if plan_sealer(preset, num_sealers, num_guests=num_guests, tokens_per_s=tokens_per_s, mbit=mbit).keeps_up:
-            return num_sealers
-    return None
-
-
-def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per_s: float, mbit: float) -> SealerPlan:
-    """Estimate the costs of one of `num_sealers`.
-
-    Args:
-        tokens_per_s: The training speed of its device.
-        mbit: The speed of its connection, in each direction.
-    """
+def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per_s: float, link: Link) -> SealerPlan:
+    """Estimate the costs of one of `num_sealers`, whose device trains at `tokens_per_s`."""
     footprint = estimate_footprint(preset)
     num_parameters = footprint.num_parameters
-    batch_updates = math.ceil(num_guests / num_sealers)
-    busy_s = estimate_host_s(num_parameters, batch_updates, num_sealers) + estimate_device_s(preset, tokens_per_s)
     set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_sealers)
-    round_s = max(set_round_s, busy_s / CLOSING_SHARE)
+    member_bytes_per_s = footprint.update_bytes * tokens_per_s / preset.train.round_tokens
+    traffic = SealerTraffic(
+        num_coordinates=num_parameters,
+        num_sealers=num_sealers,
+        round_s=set_round_s,
+        member_bytes=member_bytes_per_s * set_round_s,
+    )
+    num_places = num_sealers * traffic.count_places(link)
+    num_placed = min(num_guests, num_places)
+    batch_updates = math.ceil(num_placed / num_sealers)
 
+    busy_s = estimate_host_s(num_parameters, batch_updates, num_sealers) + estimate_device_s(preset, tokens_per_s)
+    round_s = max(set_round_s, busy_s / CLOSING_SHARE)
+    traffic = replace(traffic, round_s=round_s, member_bytes=member_bytes_per_s * round_s)
+    loads = traffic.compute_loads(link, batch_updates)
+    interval_s = round_s * max(1.0, *loads.values())
+
+    download_bytes, upload_bytes = traffic.estimate_bytes(batch_updates)
     pool_bytes = footprint.as_pool(num_sealers).update_bytes
-    download_bytes = batch_updates * footprint.guest_update_bytes + (num_sealers - 1) * pool_bytes
-    # A guest relays less than it downloads, by the size of its own update. Its sealer supplies the difference.
-    num_receivers = num_guests + num_sealers - 1
-    upload_bytes = max(download_bytes, min(SERVED_COPIES, num_receivers) * pool_bytes)
-    per_s = (1 + PROTOCOL_OVERHEAD) / round_s
-    link_bytes_per_s = mbit * 1e6 / 8
+    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_placed + num_sealers - 1) * (pool_bytes + traffic.member_bytes)
+    max_upload_bytes = min(max(upload_bytes, all_copies_bytes), interval_s * link.upload_mbit * 1e6 / 8)
+    guest_bytes = (1 + PROTOCOL_OVERHEAD) * (num_sealers * pool_bytes + traffic.member_bytes)
+    run_bytes = num_placed * guest_bytes + num_sealers * download_bytes
 
     smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
     scoring_bytes = estimate_scoring_bytes(preset.family, preset.train)
     return SealerPlan(
         num_sealers=num_sealers,
+        num_places=num_places,
         round_s=round_s,
         is_stretched=round_s > set_round_s,
         batch_updates=batch_updates,
         pool_bytes=pool_bytes,
-        loads={
-            "download": download_bytes * per_s / link_bytes_per_s,
-            "upload": upload_bytes * per_s / link_bytes_per_s,
-            "batch": batch_updates / MAX_POOL_ENTRIES,
-        },
-        time_share=busy_s / round_s,
-        download_bytes_per_s=download_bytes * per_s,
-        upload_bytes_per_s=upload_bytes * per_s,
-        max_upload_bytes_per_s=max(upload_bytes * per_s, min(link_bytes_per_s, num_receivers * pool_bytes * per_s)),
+        loads=loads,
+        time_share=busy_s / interval_s,
+        download_bytes_per_s=download_bytes / interval_s,
+        upload_bytes_per_s=upload_bytes / interval_s,
+        max_upload_bytes_per_s=max_upload_bytes / interval_s,
+        relay_bytes_per_s=RELAYED_SHARE * run_bytes / interval_s,
         device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
         host_bytes=PROCESS_BYTES + estimate_pooling_memory_bytes(preset) + scoring_bytes,
         scratch_bytes=footprint.estimate_pooling_bytes(batch_updates, num_sealers),

@@ -18,7 +18,6 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import (
     FOLLOWER_PROCESS_BYTES,
-    PROTOCOL_OVERHEAD,
     Footprint,
     estimate_host_bytes,
     read_footprint,
@@ -26,6 +25,7 @@ from spikemesh.run.costs.capacity import (
 )
 from spikemesh.swarm.crdt import Roster
 from spikemesh.swarm.pooling.limits import compute_round_s
+from spikemesh.swarm.pooling.link import PROTOCOL_OVERHEAD
 from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 DAY_S = 86_400

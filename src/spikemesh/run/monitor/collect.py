@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import math
 import time
 from collections.abc import Mapping
 from itertools import islice
@@ -28,6 +29,7 @@ from spikemesh.swarm.crdt import derive_pool_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
 from spikemesh.swarm.sync.peers import Peer
 from spikemesh.swarm.transport import Route
@@ -141,15 +143,43 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
     entry = records.guests.get(node.id)
     sent = node.submitter.sent
     has_run_resumed = sent.last_reason == Rejection.FINISHED and not records.is_budget_spent
+
+    # `sent` forgets its updates when the node stops, so the totals come from the sequence numbers.
+    outbox = node.ledger.outbox
+    pooled_seq = records.find_max_seq(node.id)
+    last_seq = pooled_seq
+    pending = set(sent.list_pending())
+    if outbox.newest is not None and outbox.newest.body.signer == node.id:
+        last_seq = max(pooled_seq, outbox.newest.body.seq)
+        if outbox.is_unsent:
+            pending.add(last_seq)
+    num_pending = sum(seq > pooled_seq for seq in pending)
+    num_unused = records.count_unused(node.id) + last_seq - pooled_seq - num_pending
     return GuestStatistics(
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
         is_established=entry is not None and entry.is_established,
-        num_submitted=sent.num_submitted,
-        num_unused=sent.num_unused,
+        num_submitted=last_seq,
+        num_pending=num_pending,
+        credit_in_s=_estimate_credit_in_s(node, has_pending=num_pending > 0),
+        num_unused=max(num_unused, sent.num_unused),  # Only `sent` knows those that were scaled down to almost nothing.
         num_unused_in_a_row=sent.num_unused_in_a_row,
         last_reason="" if has_run_resumed else str(sent.last_reason or ""),
     )
+
+
+def _estimate_credit_in_s(node: Node, *, has_pending: bool) -> float | None:
+    """Bound the time until a guest's next credit. A sealer pools each update before the following one is due."""
+    if node.submitter.obstacle is not None:
+        return None
+    round_s = get_round_s(node.ledger.records)
+    remaining_s = max(0.0, node.submitter.remaining_s)
+    if math.isinf(remaining_s):
+        if has_pending:
+            return round_s
+        # If a pool has overtaken the receipt for its update, the next round has only just begun.
+        return 2 * round_s if node.ledger.outbox.is_unsent else None
+    return remaining_s if has_pending else remaining_s + round_s
 
 
 def _describe_pooling(node: Node) -> PoolingStatistics | None:
@@ -180,8 +210,14 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
     return PoolingStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
+        link=str(pooler.queue.places.link),
+        num_places=pooler.queue.places.capacity,
+        num_placed=len(pooler.place_holders),
+        num_waiting=pooler.queue.places.num_waiting,
         num_queued=pooler.queue.num_updates,
         num_pools=num_sealed + num_unsealed,
+        round_s=pooler.schedule.round_s,
+        round_left_s=pooler.schedule.remaining_s,
         num_recent=log.recent.total(),
         num_recent_used=log.recent[None],
         is_recent_established=log.is_recent_established,

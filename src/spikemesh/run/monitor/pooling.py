@@ -24,7 +24,7 @@ MIN_RECENT_UNUSED = 6
 
 
 class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """What has become of this guest's updates. The counts of submitted and unused updates start with the node."""
+    """What has become of this guest's updates, over the whole run."""
 
     num_credited_updates: int = 0
     """The number of this guest's updates in the run's pools."""
@@ -32,6 +32,10 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     is_established: bool = False
     """Whether the newest pool that lists this guest says that it is free of the limits on new keys."""
     num_submitted: int = 0
+    num_pending: int = 0
+    """The number of updates that are on their way to a sealer, or wait for its next pool."""
+    credit_in_s: float | None = None
+    """The time within which the next credit is expected. None if the guest has no round, or waits for a sealer."""
     num_unused: int = 0
     num_unused_in_a_row: int = 0
     last_reason: str = ""
@@ -57,10 +61,20 @@ class PoolingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_guests: int = 0
     """The number of guests whose reputation this sealer knows, including those of other sealers."""
     num_established: int = 0
+    link: str = ""
+    """The speeds that this sealer assumes for its connection, as DOWN/UP in Mbit/s."""
+    num_places: int = 0
+    """The number of guests that this connection carries."""
+    num_placed: int = 0
+    num_waiting: int = 0
+    """The numbers of guests that have a place, and that have asked for one in vain during the last round."""
     num_queued: int = 0
     """The number of updates that are being downloaded, or wait for the next pool."""
     num_pools: int = 0
     """The number of this sealer's pools in the model."""
+    round_s: float = 0.0
+    """The length of this sealer's rounds."""
+    round_left_s: float = 0.0
     num_recent: int = 0
     """The number of updates that this sealer has judged in its last 16 rounds."""
     num_recent_used: int = 0
@@ -141,6 +155,10 @@ OBSTACLES = {
         "updates.",
     ),
     "full": Reason("no sealer has a place for another guest", "Keep the node running. It applies again in each round."),
+    "behind": Reason(
+        "this node is still downloading the newest pools",
+        "If this repeats, your connection or the sealer's is too slow. The run's admin can make the rounds longer.",
+    ),
     "undelivered": Reason(
         "no sealer has finished downloading this guest's last update",
         "The sealers may be busy, or your upload may be too slow. If you have limited it, raise the limit "
@@ -175,6 +193,12 @@ def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
         )
 
 
+def is_much_unused(pooling: PoolingStatistics) -> bool:
+    """Return whether a sealer has left more of the recent updates unused than chance explains."""
+    num_unused = pooling.num_recent - pooling.num_recent_used
+    return num_unused >= MIN_RECENT_UNUSED and pooling.num_recent_used < MIN_USED_SHARE * pooling.num_recent
+
+
 def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
     """Yield a notice if this sealer cannot serve its guests, or leaves much of their work unused."""
     if pooling.outage is not None:
@@ -183,9 +207,15 @@ def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
             "this sealer cannot screen its guests' updates, so they go to the other sealers, if there are any",
             hint=f"It tries again every minute. The error was: {pooling.outage}",
         )
-    num_unused = pooling.num_recent - pooling.num_recent_used
-    is_low = num_unused >= MIN_RECENT_UNUSED and pooling.num_recent_used < MIN_USED_SHARE * pooling.num_recent
-    if is_low and pooling.main_reason != "new key limit":  # That limit ends by itself.
+    if pooling.num_waiting and pooling.num_placed >= pooling.num_places:
+        yield Notice.info(
+            Code.GUESTS_WAITING,
+            f"guests are waiting, because a connection of {pooling.link} Mbit/s carries only {pooling.num_places}",
+            hint="If yours is faster, start this node with --link DOWN/UP. Longer rounds or another sealer also add "
+            "places, and `spikemesh plan --public` says how many.",
+            num_places=pooling.num_places,
+        )
+    if is_much_unused(pooling) and pooling.main_reason != "new key limit":  # That limit ends by itself.
         yield Notice.warning(
             Code.GUEST_WORK_UNUSED,
             f"this sealer has used only {pooling.describe_use()}",

@@ -55,6 +55,7 @@ MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
+MAX_OTHER_SEALERS = 4
 MAX_OUTCOMES = 16
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))  # Printable ASCII, without the space.
@@ -225,6 +226,8 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
         max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
+        pool_seq: The sequence number of this sealer's newest pool, from which a guest sees how many it lacks.
+        other_sealers: Where else to ask if this sealer is full. A newcomer's ticket may be older than they are.
     """
 
     state: SubmissionState
@@ -232,6 +235,8 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
     max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
     follows_older_process: bool = False
+    pool_seq: Counter = 0
+    other_sealers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_SEALERS)] = ()
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):

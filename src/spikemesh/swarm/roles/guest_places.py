@@ -1,66 +1,146 @@
-"""Share a batch's places for new keys, so that a flood of keys cannot lock an honest newcomer out.
+"""Decide which guests a sealer takes, so that neither a crowd nor a flood of keys displaces those who work.
 
-A key that is not established needs a *place* to submit one update. While places are free, it gets one at once.
-Otherwise it becomes an *applicant*. When a batch has closed, the next one's places are reserved: half of them for the
-new keys with the best reputations, and the rest for applicants that are drawn by lot. A newcomer thus needs luck only
-for its first update, and asking more often than the others does not help.
+A guest needs a *place* to submit updates. It keeps that from round to round, while it checks in and its updates are
+used. Places that become free are drawn by lot among the guests that wait. Time is counted in closed batches, so no
+place expires while the sealer sleeps. See docs/design/one-pc.md.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Set
+import math
+from collections.abc import Callable, Collection, Set
+from dataclasses import dataclass, replace
 
 from blake3 import blake3
 
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
+from spikemesh.swarm.pooling.link import Link, SealerTraffic
+from spikemesh.swarm.roles.schedule import FIRST_BYTES_PER_S
+
+GRACE_ROUNDS = 3
+MIN_GRACE_S = 120.0
+"""A guest may be silent for this long, for example while it restarts."""
+
+ENTRY_BYTES_PER_PARAMETER = 9
+"""A newcomer downloads the initial weights and a snapshot before it can train."""
+
+MAX_APPLICANTS = 4096
 
 
-class NewKeyPlaces:
-    """The places for new keys in one sealer's open batch.
+@dataclass
+class _Place:
+    num_silent: int = 0
+    """The number of batches that have closed since the guest last asked."""
+    num_idle: int = 0
+    """The same since it got the place, or last delivered a good update."""
+    has_worked: bool = False
+
+
+class GuestPlaces:
+    """The places of one sealer.
 
     Args:
         secret: 32 bytes that guests cannot guess. Otherwise they could choose keys that win the lot.
-        get_reputation: Returns the reputation of a key, which is 0 if the key is unknown.
 
     Attributes:
-        reserved: The keys for which a place is kept, and which have not asked for it yet.
-        taken: The keys that have a place. It stays taken even if no update arrives.
+        capacity: The number of places.
     """
 
-    def __init__(self, secret: bytes, get_reputation: Callable[[bytes], float]) -> None:
+    def __init__(
+        self, link: Link, traffic: SealerTraffic, secret: bytes, is_established: Callable[[bytes], bool]
+    ) -> None:
+        self.link = link
         self._secret = secret
-        self._get_reputation = get_reputation
-        self._applicants = set[bytes]()
-        self.reserved = set[bytes]()
-        self.taken = set[bytes]()
+        self._is_established = is_established
+        self._places: dict[bytes, _Place] = {}  # The oldest comes first.
+        self._applicants = set[bytes]()  # The keys that have asked in vain during this batch.
+        self._num_losers = 0  # How many applicants the last lot has left without a place.
+        self._returned = set[bytes]()  # Established keys that have taken a place, and have not worked since.
+        self.capacity = traffic.count_places(link)
+
+    @property
+    def holders(self) -> Collection[bytes]:
+        """The keys that have a place, in the order in which they got it."""
+        return self._places.keys()
+
+    @property
+    def num_waiting(self) -> int:
+        return max(self._num_losers, len(self._applicants))
 
     def take(self, key: bytes) -> bool:
-        """Give `key` a place and return True, or else note it as an applicant. It must not have taken one already."""
-        if key in self.reserved or len(self.reserved) + len(self.taken) < MAX_NEW_KEYS:
-            self.reserved.discard(key)
-            self.taken.add(key)
+        """Return whether `key` has a place or gets one now. Otherwise it takes part in the next lot."""
+        if key in self._places:
+            self._places[key].num_silent = 0
+            return True
+        if (len(self._places) < self.capacity or self._displace_newcomer(key)) and self._add(key):
             return True
         self._applicants.add(key)
-        if len(self._applicants) > 4 * MAX_NEW_KEYS:  # Forget those that can no longer win.
-            self._applicants = self._find_best(self._applicants, MAX_NEW_KEYS) | self._draw(self._applicants)
+        if len(self._applicants) > MAX_APPLICANTS:  # Forget those that can no longer win.
+            self._applicants = set(self._draw(MAX_APPLICANTS // 2))
         return False
 
-    def renew(self, still_taken: Set[bytes], is_established: Callable[[bytes], bool]) -> None:
-        """Reserve the places of the next batch. The keys in `still_taken` have an update in it already."""
-        # The keys of the last batch are candidates too, so that a good one need not skip a batch to apply again.
-        candidates = {key for key in self._applicants | self.taken if not is_established(key)} - still_taken
-        num_free = max(0, MAX_NEW_KEYS - len(still_taken))
-        best = self._find_best(candidates, num_free // 2)
-        self.reserved = best | self._draw((candidates & self._applicants) - best, num_free - len(best))
-        self.taken = set(still_taken)
+    def record_work(self, key: bytes) -> None:
+        """Extend the place of a guest that has delivered a good update."""
+        self._returned.discard(key)
+        if key in self._places:
+            self._places[key].num_idle = 0
+            self._places[key].has_worked = True
+
+    def end_batch(self, traffic: SealerTraffic, delivering: Set[bytes]) -> None:
+        """Free the places that have expired, except those of the `delivering` keys, and draw lots for them."""
+        grace_rounds = max(GRACE_ROUNDS, MIN_GRACE_S / traffic.round_s)
+        entry_s = ENTRY_BYTES_PER_PARAMETER * traffic.num_coordinates / FIRST_BYTES_PER_S
+        entry_rounds = math.ceil(entry_s / traffic.round_s)
+        for key, place in list(self._places.items()):
+            place.num_silent += 1
+            place.num_idle += 1
+            max_idle = max(entry_rounds, grace_rounds) if place.has_worked else entry_rounds
+            if key not in delivering and (place.num_silent > grace_rounds or place.num_idle > max_idle):
+                del self._places[key]
+
+        # Shorter rounds take places away. The members' traffic varies, so it only keeps further guests out.
+        self.capacity = traffic.count_places(self.link)
+        num_kept = replace(traffic, member_bytes=0.0).count_places(self.link)
+        established_first = sorted(self._places, key=lambda key: not self._is_established(key))
+        for key in established_first[num_kept:]:
+            del self._places[key]
+
+        for key in self._draw(self.capacity - len(self._places)):
+            self._add(key)
+        self._num_losers = len(self._applicants)
         self._applicants = set()
+        self._returned = set(filter(self._is_established, self._returned))
         self._secret = blake3(self._secret).digest()
 
-    def _find_best(self, keys: Set[bytes], count: int) -> set[bytes]:
-        promising = [key for key in keys if self._get_reputation(key) > 0]
-        return set(heapq.nlargest(count, promising, key=lambda key: (self._get_reputation(key), key)))
+    def _has_precedence(self, key: bytes) -> bool:
+        """An established guest comes first once. It could otherwise hold a place forever without working."""
+        return self._is_established(key) and key not in self._returned
 
-    def _draw(self, keys: Set[bytes], count: int = MAX_NEW_KEYS) -> set[bytes]:
-        """Return the keys with the lowest lots. A key's lot is fixed until the next call of `renew`."""
-        return set(heapq.nsmallest(count, keys, key=lambda key: blake3(key, key=self._secret).digest()))
+    def _displace_newcomer(self, key: bytes) -> bool:
+        """If `key` has precedence, free the newest place of a key that has never worked. Return whether one is free."""
+        if not self._has_precedence(key):
+            return False
+        for holder, place in reversed(self._places.items()):
+            if not place.has_worked and not self._is_established(holder):
+                del self._places[holder]
+                return True
+        return False
+
+    def _add(self, key: bytes) -> bool:
+        """Give `key` a free place, unless it is new and too many new keys have one."""
+        if self._is_established(key):
+            self._returned.add(key)
+        elif sum(not self._is_established(holder) for holder in self._places) >= MAX_NEW_KEYS:
+            return False
+        self._places[key] = _Place()
+        self._applicants.discard(key)
+        return True
+
+    def _draw(self, count: int) -> list[bytes]:
+        """Return the best applicants. A key's lot is fixed during a batch, so asking more often does not help."""
+
+        def compute_order(key: bytes) -> tuple[bool, bytes]:
+            return not self._has_precedence(key), blake3(key, key=self._secret).digest()
+
+        return heapq.nsmallest(count, self._applicants, key=compute_order)

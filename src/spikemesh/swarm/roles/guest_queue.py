@@ -24,11 +24,13 @@ from spikemesh.swarm.codec import (
     SubmissionState,
     read_signs,
 )
-from spikemesh.swarm.crdt import PoolEntry, RecordSet, Update
+from spikemesh.swarm.crdt import PoolEntry, RecordSet, Update, derive_pool_key
 from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
+from spikemesh.swarm.pooling.link import Link, SealerTraffic
 from spikemesh.swarm.roles.guest_log import GuestLog
-from spikemesh.swarm.roles.guest_places import NewKeyPlaces
-from spikemesh.swarm.roles.schedule import TRANSFER_SHARE, Schedule
+from spikemesh.swarm.roles.guest_places import GuestPlaces
+from spikemesh.swarm.roles.schedule import TRANSFER_SHARE, Schedule, get_round_s
+from spikemesh.swarm.roles.sealer_choice import BLAMELESS
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.multipart import SLOW_PART_S
@@ -48,6 +50,9 @@ MAX_LATE_NEW_KEYS = 32
 
 MAX_ESTABLISHED_ATTEMPTS = 3
 """The most downloads from an established key per batch, of which one can succeed. A new key has one attempt."""
+
+MEMBER_TRAFFIC_RATE = 1 / 4
+"""The weight of the last round in the moving average of the members' traffic."""
 
 
 class QueuedUpdate(NamedTuple):
@@ -77,13 +82,14 @@ class GuestQueue:
         schedule: Schedule,
         get_guests: Callable[[], Mapping[bytes, PoolEntry]],
         secret: bytes,
+        link: Link,
     ) -> None:
         self._context = context
         self._schedule = schedule
         self._get_guests = get_guests
         self._max_delta_bytes = Selection().count_bytes(context.ledger.num_coordinates)
-        self._placed = set[bytes]()  # The keys that have a place in the open batch.
-        self._new_key_places = NewKeyPlaces(secret, self._get_reputation)
+        self._member_bytes = 0.0
+        self.places = GuestPlaces(link, self._read_traffic(), secret, self.is_established)
         self._num_attempts = Counter[bytes]()
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
         self._tasks: dict[bytes, asyncio.Task[None]] = {}  # The downloads by key, oldest first.
@@ -97,9 +103,14 @@ class GuestQueue:
         entry = self._get_guests().get(key)
         return entry is not None and entry.is_established
 
-    def _get_reputation(self, key: bytes) -> float:
-        entry = self._get_guests().get(key)
-        return 0.0 if entry is None else entry.reputation
+    def _read_traffic(self) -> SealerTraffic:
+        ledger = self._context.ledger
+        return SealerTraffic(
+            num_coordinates=ledger.num_coordinates,
+            num_sealers=max(1, len(ledger.roster.sealers)),
+            round_s=get_round_s(ledger.records),
+            member_bytes=self._member_bytes,
+        )
 
     @property
     def num_updates(self) -> int:
@@ -111,10 +122,10 @@ class GuestQueue:
     # --- Answering guests
 
     def check_in(self, key: bytes) -> Receipt:
-        """Give `key` a place in the open batch, if there is one."""
+        """Renew the place of `key`, or give it one if one is free."""
+        has_place = key not in self._context.ledger.roster.banned and self.places.take(key)
         if self._get_update(key) is not None:
             return self._make_receipt(key, self._get_progress(key))
-        has_place = key not in self._context.ledger.roster.banned and self._take_place(key)
         return self._make_receipt(key, "ready" if has_place else "full")
 
     def submit(self, update: Update, source: Source) -> Receipt:
@@ -135,7 +146,7 @@ class GuestQueue:
         max_attempts = MAX_ESTABLISHED_ATTEMPTS if self.is_established(key) else 1
         if held is not None or self._num_attempts[key] >= max_attempts:
             return self._make_receipt(key, "later")
-        if not self._take_place(key):
+        if not self.places.take(key) or self.num_updates - len(self._closing) >= MAX_POOL_ENTRIES:
             return self._make_receipt(key, "full")
         self._num_attempts[key] += 1
         self.downloading[key] = update
@@ -152,7 +163,13 @@ class GuestQueue:
             is_in_open_batch=self._get_update(key) is not None and key not in self._closing,
         )
         outcomes = (*self.log.get_outcomes(key), *new_outcomes)[-MAX_OUTCOMES:]
-        return Receipt(state=state, due_s=appointment.due_s, max_bytes=appointment.max_bytes, outcomes=outcomes)
+        return Receipt(
+            state=state,
+            due_s=appointment.due_s,
+            max_bytes=appointment.max_bytes,
+            outcomes=outcomes,
+            pool_seq=self._context.ledger.records.find_max_seq(derive_pool_key(self._context.identity.id)),
+        )
 
     def _check(self, update: Update) -> Rejection | None:
         """Return why an update must not be downloaded, or None."""
@@ -169,14 +186,6 @@ class GuestQueue:
         if (held := self._get_update(key)) is not None:
             earlier.append(held.seq)
         return Rejection.COPY if update.seq <= max(earlier, default=0) else None
-
-    def _take_place(self, key: bytes) -> bool:
-        if key in self._placed:
-            return True
-        if len(self._placed) >= MAX_POOL_ENTRIES or not (self.is_established(key) or self._new_key_places.take(key)):
-            return False
-        self._placed.add(key)
-        return True
 
     # --- Downloading
 
@@ -254,18 +263,20 @@ class GuestQueue:
         del self.waiting[update.signer]
         self._closing.discard(update.signer)
         self.log.add(update, rejection)
+        if rejection in (None, Rejection.SCALED_DOWN, Rejection.WITHHELD, *BLAMELESS):
+            self.places.record_work(update.signer)
 
-    def end_closing(self) -> None:
-        """Give out the places of the open batch. The keys whose updates are in it already keep theirs."""
+    def end_closing(self, member_bytes: int) -> None:
+        """Give out the free places. `member_bytes` is the size of the members' updates since the last call."""
         self._closing = set()
         late_keys = [key for key in self._tasks if not self.is_established(key) and key not in self.waiting]
         canceled_keys = late_keys[MAX_LATE_NEW_KEYS:]
         for key in canceled_keys:
             self._tasks[key].cancel()
-        self._placed = {*self.downloading, *self.waiting}.difference(canceled_keys)
-        self._num_attempts = Counter(self._placed)
-        new_keys = {key for key in self._placed if not self.is_established(key)}
-        self._new_key_places.renew(new_keys, self.is_established)
+        delivering = {*self.downloading, *self.waiting}.difference(canceled_keys)
+        self._num_attempts = Counter(delivering)
+        self._member_bytes += MEMBER_TRAFFIC_RATE * (member_bytes - self._member_bytes)
+        self.places.end_batch(self._read_traffic(), delivering)
 
 
 class _Spool:

@@ -8,31 +8,28 @@ thread, and the pooler signs that as one update, a *pool*. See docs/design/pooli
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Mapping, Sequence, Set
 from typing import NamedTuple
 
-import numpy as np
 from blake3 import blake3
 from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, InvalidData, SpikemeshError, StoreCorrupt
+from spikemesh.errors import InvalidData, SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import Receipt, Rejection, Submission, decode_record, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Replica, ResetRef, Update, derive_pool_key
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
-from spikemesh.swarm.pooling.batch import Submitted
+from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, RecordSet, ResetRef, Update, derive_pool_key
+from spikemesh.swarm.pooling.aggregator import ClosedBatch
+from spikemesh.swarm.pooling.link import Link
 from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.batch_screening import Screening, read_conditions
+from spikemesh.swarm.roles.guest_places import GRACE_ROUNDS
 from spikemesh.swarm.roles.guest_queue import GuestQueue, QueuedUpdate, find_rejection
-from spikemesh.swarm.roles.schedule import Schedule, get_max_update_tokens
+from spikemesh.swarm.roles.schedule import Schedule
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.utils.units import ID_DIGITS
-
-MAX_OBSERVED = 1024
-"""After a start or an absence, a sealer learns the guests' reputations from this many newest updates."""
 
 OUTAGE_RETRY_S = 60.0
 
@@ -72,20 +69,22 @@ class Pooler:
     """Takes guests' updates, and publishes them as pools. It does nothing while the node is not a sealer.
 
     Attributes:
+        schedule: When the batches close.
         queue: The updates that wait for the next pool.
         outage: Why the sealer cannot screen updates now, or None if it can.
     """
 
-    def __init__(self, context: NodeContext, model: PoolingModel) -> None:
+    def __init__(self, context: NodeContext, model: PoolingModel, link: Link) -> None:
         self._context = context
         self._model = model
-        self._screening: _Screening | None = None  # Most nodes never become sealers, and so never need one.
+        self._screening: Screening | None = None  # Most nodes never become sealers, and so never need one.
         self._lock = asyncio.Lock()
         self._is_running = False
         self._has_batch_failed = False
-        self._schedule = Schedule(context.ledger, context.clock)
+        self._member_bytes = 0  # The size of the members' updates that have arrived during this batch.
+        self.schedule = Schedule(context.ledger, context.clock)
         self._moderation = self._read_moderation()
-        self.queue = GuestQueue(context, self._schedule, lambda: self.guests, _derive_secret(context, b"lots"))
+        self.queue = GuestQueue(context, self.schedule, lambda: self.guests, _derive_secret(context, b"lots"), link)
         self.outage: str | None = None
 
     @property
@@ -98,6 +97,10 @@ class Pooler:
         """Whether this node is a sealer that takes updates now."""
         is_ready = self._is_running and self._screening is not None and self.outage is None
         return is_ready and self._can_publish()
+
+    @property
+    def place_holders(self) -> Collection[bytes]:
+        return self.queue.places.holders
 
     def _can_publish(self) -> bool:
         return self._context.is_sealer and not self._context.ledger.is_full
@@ -114,6 +117,8 @@ class Pooler:
             if record.body.signer != key:
                 raise InvalidData("only the signer of an update may submit it")
             receipt = self.queue.submit(record.body, source)
+        if submission == Submission():  # The guest is still starting, and must not look like a copy of itself.
+            return receipt
         previous_s = self.queue.log.swap_start_time(key, submission.start_time_s)
         return replace(receipt, follows_older_process=previous_s < submission.start_time_s)
 
@@ -143,18 +148,24 @@ class Pooler:
                 followed = context.ledger.records
                 await self._follow()
 
-    async def _follow(self) -> _Screening:
+    async def _follow(self) -> Screening:
         """Bring the aggregator and the queue up to date with the run. The caller must hold the lock."""
         context = self._context
         screening = self._screening
         self._model.steer(context.ledger.roster.settings)
         # The average gradient describes the old text or model, and a guest must not answer for a rate that was too
         # high. A new aggregator takes the reputations from the pools that count.
-        if screening is None or screening.conditions != _read_conditions(context.ledger.records):
-            screening = await context.offload(_Screening, context, self._model)
+        if screening is None or screening.conditions != read_conditions(context.ledger.records):
+            screening = await context.offload(Screening, context, self._model, _derive_secret(context, b"screening"))
+            self.queue.log.forget_recent()
         assert screening is not None
-        await context.offload(screening.observe, context.ledger.records)
+        updates = await context.offload(screening.observe, context.ledger.records)
+        previous = self._screening
         self._screening = screening
+        if previous is None:
+            self._restore_places(updates)
+        elif previous is screening:
+            self._member_bytes += sum(update.delta_bytes for update in updates if update.pool is None)
 
         old = self._moderation
         self._moderation = self._read_moderation()
@@ -168,6 +179,14 @@ class Pooler:
                 self.queue.judge(queued.update, rejection)
         return screening
 
+    def _restore_places(self, newest_first: Sequence[Update]) -> None:
+        """After a start, keep places for the guests of this sealer's last pools, before anybody else can ask."""
+        pools = [update.pool for update in newest_first if update.pool and update.signer == self._context.identity.id]
+        for pool in pools[:GRACE_ROUNDS]:
+            for entry in pool:
+                if entry.num_updates and self.queue.places.take(entry.key):
+                    self.queue.places.record_work(entry.key)
+
     def _read_moderation(self) -> _Moderation:
         return _Moderation.read(self._context.ledger.records, derive_pool_key(self._context.identity.id))
 
@@ -176,7 +195,7 @@ class Pooler:
         clock = context.clock
         while True:
             await context.admission.wait_for(lambda: context.is_sealer)
-            while (remaining_s := self._schedule.remaining_s) > MAX_SLEEP_S:
+            while (remaining_s := self.schedule.remaining_s) > MAX_SLEEP_S:
                 await clock.sleep(MAX_SLEEP_S)
             await clock.sleep(remaining_s)
 
@@ -200,18 +219,19 @@ class Pooler:
             has_published = False
             if screening is not None and batch:
                 has_published = await self._close(screening, batch)
-                self._schedule.record_closing()
+                self.schedule.record_closing()
             elif self._screening is not None and self._context.is_sealer:
                 self._screening.aggregator.skip_round()
             elif batch and not self._context.is_sealer:  # The batch would wait forever.
                 self._report_withheld("the admin has removed this node as a sealer")
                 for queued in batch:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
-            self.queue.end_closing()
+            self.queue.end_closing(self._member_bytes)
+            self._member_bytes = 0
             self.queue.log.end_round()
             return has_published
 
-    async def _close(self, screening: _Screening, batch: Sequence[QueuedUpdate]) -> bool:
+    async def _close(self, screening: Screening, batch: Sequence[QueuedUpdate]) -> bool:
         context = self._context
         replica = context.ledger.replica
         rejections: Sequence[Rejection | None] = [None] * len(batch)
@@ -317,58 +337,6 @@ class Pooler:
             self._report_outage(error)
         else:
             self.outage = None
-
-
-class _Screening:
-    """The aggregator, and which of the run's updates it has seen. All methods block, and run in a background thread."""
-
-    def __init__(self, context: NodeContext, model: PoolingModel) -> None:
-        ledger = context.ledger
-        self._ledger = ledger
-        self.conditions = _read_conditions(ledger.records)
-        self._own_id = context.identity.id
-        self._observed_ids: dict[bytes, None] = {}
-        self._num_sealed = 0  # The length of the history at the last call of `observe`.
-        self.aggregator = Aggregator(
-            model,
-            tensors=ledger.genesis.tensors,
-            fixed_point_exponent=ledger.genesis.fixed_point_exponent,
-            rng=np.random.default_rng(int.from_bytes(_derive_secret(context, b"screening"))),
-            scratch_folder=ledger.store.folder,
-        )
-
-    def observe(self, records: RecordSet) -> None:
-        """Show the aggregator those of the newest updates that it has not seen."""
-        limit = min(MAX_OBSERVED, max(len(records.unsealed), len(records) - self._num_sealed))
-        new = list[Record]()
-        with contextlib.suppress(BlobMissing, StoreCorrupt):  # A newer manifest may have replaced a page.
-            new.extend(record for record in records.iter_newest(limit) if record.id not in self._observed_ids)
-        self._num_sealed = len(records.manifest.history)
-        for record in reversed(new):
-            body = record.body
-            self.aggregator.observe(body, is_own=body.signer == self._own_id and body.pool is not None)
-            self._observed_ids[record.id] = None
-            if len(self._observed_ids) > 4 * MAX_OBSERVED:
-                del self._observed_ids[next(iter(self._observed_ids))]
-
-    def close(self, batch: Sequence[QueuedUpdate], replica: Replica, now_s: float) -> ClosedBatch:
-        records = replica.records
-        budget_tokens = records.budget_tokens or math.inf
-        max_claim = get_max_update_tokens(records)
-        return self.aggregator.close_batch(
-            [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in batch],
-            self._ledger.materialize(replica.accumulator),
-            num_sealers=max(1, len(records.roster.sealers)),
-            now_s=now_s,
-            progress=records.num_tokens / budget_tokens,
-            max_tokens=budget_tokens - records.num_tokens,
-        )
-
-
-def _read_conditions(records: RecordSet) -> tuple[object, ...]:
-    """Return what must stay the same for the scores of two batches to be comparable."""
-    settings = records.roster.settings
-    return records.manifest.body.rollback_id, settings.learning_rate, settings.dataset
 
 
 def _describe_harm(keys: Sequence[str]) -> Notice:

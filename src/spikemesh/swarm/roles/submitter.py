@@ -18,7 +18,7 @@ from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, Receipt, Rejection, Submission
-from spikemesh.swarm.crdt import Record, RecordSet
+from spikemesh.swarm.crdt import Record, RecordSet, derive_pool_key
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.roles.guest_queue import find_rejection
 from spikemesh.swarm.roles.schedule import get_round_s
@@ -35,13 +35,16 @@ MAX_POLL_S = 15.0
 FLUSH_POLL_S = 0.1
 
 PATIENCE_ROUNDS = 2
-"""How long a guest trains on without a place, and how long it waits for the transfer of an update or of its pool."""
+"""How long a guest trains on without a sealer, and how long it waits for the transfer of an update or of its pool."""
 
 MIN_TRANSFER_PATIENCE_S = 30.0
 """On a slow link, even a small transfer takes many of the shortest rounds."""
 
-Obstacle = Literal["unreachable", "full", "undelivered", "unused"]
-"""Why a guest pauses: no sealer answers, has a place, downloads its last update, or uses its updates."""
+Obstacle = Literal["unreachable", "full", "behind", "undelivered", "unused"]
+"""Why a guest pauses: no sealer answers, has a place, downloads its last update, or uses its updates.
+
+A guest is "behind" while it lacks several pools. That also slows a run down to what its sealer can upload.
+"""
 
 
 class Submitter:
@@ -53,6 +56,7 @@ class Submitter:
 
     Attributes:
         max_bytes: The size that the next update may have.
+        has_trainer: Whether `set_training` has been called.
         sent: What has become of this guest's updates.
     """
 
@@ -73,10 +77,12 @@ class Submitter:
         self._choice = SealerChoice(context.identity.id)
         self._served_s = self._now_s()  # When the guest last had a place and nothing to deliver, or needed no place.
         self._obstacle: Obstacle | None = None
+        self._num_lacking = 0  # The number of pools that the last sealer to answer had, and this node did not.
         self._resume_s = -math.inf  # When the pause for unused updates ends.
         self._start_time_s = context.clock.time_s()
         self._answered = set[bytes]()  # The sealers that have answered this process.
         self.max_bytes = PART_BYTES
+        self.has_trainer = False
         self.sent = SentUpdates(self._handle_outcome)
         context.admission.switch_listeners.append(self._follow_admin)
 
@@ -110,6 +116,7 @@ class Submitter:
 
     def set_training(self, is_training: bool) -> None:
         """Say whether the node trains. One that does not must leave its place to others."""
+        self.has_trainer = True
         if is_training != self._is_training:
             self._is_training = is_training
             self._served_s = self._now_s()
@@ -120,7 +127,6 @@ class Submitter:
         await self._context.admission.change(self._context.ledger.add_to_outbox, record, delta)
         self._holder = None
         self._served_s = self._now_s()
-        self.sent.num_submitted += 1
         self._has_news.set()
 
     async def run(self) -> None:
@@ -175,7 +181,7 @@ class Submitter:
         receipt = await self._find_place(record)
         if receipt is None or receipt.state == "full":
             self._due_s = math.inf
-            if self._now_s() - self._served_s >= PATIENCE_ROUNDS * self._round_s:
+            if receipt is not None or self._now_s() - self._served_s >= PATIENCE_ROUNDS * self._round_s:
                 self._obstacle = "unreachable" if receipt is None else "full"
             return
 
@@ -189,6 +195,9 @@ class Submitter:
         if record is None:
             self._served_s = self._now_s()
         self._obstacle = "undelivered" if self._is_delivery_late() else None
+        if self._num_lacking * self._round_s > self._transfer_patience_s:
+            self._obstacle = "behind"
+            self._due_s = math.inf
 
     def _is_delivery_late(self) -> bool:
         return self._now_s() - self._served_s > self._transfer_patience_s
@@ -231,6 +240,7 @@ class Submitter:
         self._answered.add(sealer)
 
     def _read_receipt(self, sealer: bytes, receipt: Receipt, record: Record | None) -> None:
+        self._num_lacking = receipt.pool_seq - self._context.ledger.records.find_max_seq(derive_pool_key(sealer))
         if receipt.state in ("downloading", "queued"):
             self._holder = sealer
         if receipt.state == "later" and self._is_delivery_late():

@@ -23,7 +23,7 @@ The node downloads the blobs from `source`. That is a peer's address, or any obj
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -64,6 +64,10 @@ class GuestInbox(Protocol):
     @property
     def is_active(self) -> bool:
         """Whether this node is a sealer that takes updates now. Call `submit` only if it is."""
+
+    @property
+    def place_holders(self) -> Collection[bytes]:
+        """The guests that have a place, in the order in which they got it."""
 
     def is_established(self, key: bytes) -> bool:
         """Return whether a guest's updates have earned it priority over new keys."""

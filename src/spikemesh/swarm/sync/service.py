@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, UnsupportedFormat
 from spikemesh.swarm.codec import (
@@ -34,6 +35,7 @@ from spikemesh.swarm.codec import (
     encode_genesis,
     encode_message,
 )
+from spikemesh.swarm.codec.messages import MAX_OTHER_SEALERS
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
@@ -48,8 +50,6 @@ NUM_WELCOME_PEERS = 8
 Nodes send a `Hello` often, so a small sample is enough for them to discover each other. The sample is random, because
 a fixed list would make all nodes connect to the same few peers.
 """
-
-NUM_WELCOME_SEALERS = 4
 
 MAX_CACHED_PART_HASHES = 1 << 18
 """At 1 MiB per part, this covers 256 GiB of blobs. The cache keeps peers from having a blob hashed again and again."""
@@ -131,14 +131,25 @@ class Service:
             case GetDecisions():
                 return DecisionsReply(decisions=tuple(decision.wire for decision in self._ledger.roster.signed))
             case Submission():
-                pooler = self._context.pooler
-                if pooler is None or not pooler.is_active:
-                    return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
-                # A flood may have pushed the guest out of the peer table, but its connection is still open.
-                peer = self._peers.get(peer_id)
-                return pooler.submit(peer_id, message, PeerAddress(id=peer_id) if peer is None else peer.address)
+                return self._take_submission(peer_id, message)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
+
+    def _take_submission(self, peer_id: bytes, submission: Submission) -> Message:
+        pooler = self._context.pooler
+        if pooler is None or not pooler.is_active:
+            return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
+        # A flood may have pushed the guest out of the peer table, but its connection is still open.
+        peer = self._peers.get(peer_id)
+        receipt = pooler.submit(peer_id, submission, PeerAddress(id=peer_id) if peer is None else peer.address)
+        if receipt.state == "full":
+            return replace(receipt, other_sealers=tuple(map(to_peer_info, self._list_sealers())))
+        return receipt
+
+    def _list_sealers(self) -> list[PeerAddress]:
+        """Return the addresses of the first few sealers, other than this node."""
+        sealers = map(self._peers.get, self._ledger.records.sealers_in_turn[:MAX_OTHER_SEALERS])
+        return [sealer.own_address for sealer in sealers if sealer is not None and sealer.own_address is not None]
 
     def _refuse_other_run(self) -> Refusal:
         return Refusal(reason="run", text=f"this node belongs to run {self._ledger.run_id.hex()[:8]}")
@@ -151,10 +162,7 @@ class Service:
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
         # Always list the first few sealers, so that guests can find one.
         listed = {peer_id, *(address.id for address in neighbors)}
-        for key in self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS]:
-            sealer = self._peers.get(key)
-            if key not in listed and sealer is not None and sealer.own_address is not None:
-                neighbors.append(sealer.own_address)
+        neighbors += [address for address in self._list_sealers() if address.id not in listed]
         self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
         return Welcome(

@@ -113,9 +113,18 @@ class Uploads:
         if len(self._permits) < NUM_PERMITS:
             return True
 
-        # An established guest outranks all other keys. Ties go to the key that was served least.
-        def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, float]:
-            return self._is_established(key), -self._earlier_use_s.get(key, 0.0) - current_use_s
+        # If all newcomers took turns, none would have the whole model, and could pass it on, until all have. The one
+        # with the oldest place therefore keeps its permit. The others take turns with the second, in case it stalls.
+        pooler = self._context.pooler
+        placed = () if pooler is None else pooler.place_holders
+        rivals = [key for key in placed if key == peer_id or key in self._permits]
+        oldest_newcomer = next((key for key in rivals if not self._is_established(key)), None)
+
+        def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, bool, bool, float]:
+            """Established guests come first, and then newcomers with a place. Ties go to the key served least."""
+            is_established = self._is_established(key)
+            use_s = self._earlier_use_s.get(key, 0.0) + current_use_s
+            return is_established, is_established or key in rivals, key == oldest_newcomer, -use_s
 
         ranks = {holder: compute_rank(holder, now_s - permit.taken_s) for holder, permit in self._permits.items()}
         lowest = min(ranks, key=ranks.__getitem__)

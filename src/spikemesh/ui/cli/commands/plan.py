@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from spikemesh.lm.plan.planner import RunPlan
     from spikemesh.models.spiking.size import SpikingSize
 
+SHORT_RUN_S = 3600.0
+"""A public run that ends sooner is over before most of its guests have installed and downloaded everything."""
+
 _number_option = partial(typer.Option, min=1e-6, max=1e9)
 
 
@@ -46,10 +49,11 @@ def plan(
         bool, typer.Option("--public", help="Plan a public run, whose workers are guests. Sealers pool their updates.")
     ] = False,
     sealers: Annotated[
-        int | None, typer.Option(min=1, max=1000, help="Number of sealers of a public run. Default: as many as needed.")
+        int | None, typer.Option(min=1, max=1000, help="Number of sealers of a public run. Default: 1.")
     ] = None,
-    sealer_mbit: Annotated[
-        float | None, _number_option(help="Speed of a sealer's connection in Mbit/s. Default: that of a worker.")
+    link: Annotated[
+        str | None,
+        typer.Option(metavar="DOWN/UP", help="A sealer's download and upload speeds in Mbit/s. Default: 100/20."),
     ] = None,
     mbit: Annotated[
         float,
@@ -111,7 +115,7 @@ def plan(
       spikemesh plan --preset 25m
       spikemesh plan --model hf:HuggingFaceTB/SmolLM2-135M
       spikemesh plan --preset 10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
-      spikemesh plan --preset 10b --workers 50 --public --sealers 3
+      spikemesh plan --preset 1b --workers 50 --public --link 100/20
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
@@ -119,6 +123,8 @@ def plan(
     from spikemesh.models.new_run import choose_model
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
+    from spikemesh.swarm.pooling.link import HOME_LINK, parse_link
+    from spikemesh.ui.cli.render.public_plan import iter_capacity_rows, iter_public_advice, iter_sealer_rows
 
     is_spiking = model in (None, SpikingFamily.name)
     if is_spiking:
@@ -131,8 +137,10 @@ def plan(
         overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
         configs = choose_model(model, preset, overrides)
-    if not public and (sealers or sealer_mbit):
-        raise typer.BadParameter("it applies only to a public run (--public)", param_hint="--sealers or --sealer-mbit")
+    if not public and (sealers or link):
+        raise typer.BadParameter("it applies only to a public run (--public)", param_hint="--sealers or --link")
+    with usage_errors("--link"):
+        sealer_link = HOME_LINK if link is None else parse_link(link)
     scenario = Scenario(
         num_workers=workers,
         mbit=mbit,
@@ -142,8 +150,8 @@ def plan(
         keep_gb=keep_gb,
         restore_gb=restore_gb,
         is_public=public,
-        num_sealers=sealers,
-        sealer_mbit=sealer_mbit,
+        num_sealers=sealers or 1,
+        link=sealer_link,
     )
     result = plan_run(configs, scenario)
     spiking = estimate_spiking_size(configs.model) if is_spiking else None
@@ -157,7 +165,9 @@ def plan(
     sections = {
         "The model": _iter_model_rows(result, spiking),
         "Each node": _iter_node_rows(result),
-        **({"Each sealer": _iter_sealer_rows(result)} if public else {}),
+        **(
+            {"Capacity": iter_capacity_rows(configs, result), "Each sealer": iter_sealer_rows(result)} if public else {}
+        ),
         "The run": _iter_run_rows(result),
         "Measured speedups": _iter_speedup_rows(result),
         "Inputs": _iter_input_rows(result),
@@ -174,7 +184,7 @@ def plan(
             f"`spikemesh doctor --bench {options}`, and pass its speed as --tokens-per-s."
         )
     if public:
-        for advice in _iter_public_advice(result):
+        for advice in iter_public_advice(result):
             print(f"\n{advice}")
     elif timing.bottleneck != "training":
         factor = timing.round_s / timing.busy_s["training"]
@@ -184,6 +194,12 @@ def plan(
         )
     if result.num_rounds < result.num_needed_rounds:
         print(f"\n{_describe_waste(result)}")
+    if public and timing.duration_s < SHORT_RUN_S:
+        print(
+            f"\nWarning: the budget is spent after {format_duration(timing.duration_s)}, before most guests have "
+            f"joined. At this throughput, a day takes {format_tokens(round(86_400 * timing.tokens_per_s))} tokens "
+            "(--tokens)."
+        )
 
 
 def _estimate_dataset(
@@ -260,52 +276,6 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     up = format_bytes(plan.timing.upload_bytes_per_day)
     yield "traffic per day", f"{down} down, {up} up"
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
-
-
-def _iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
-    sealers = plan.sealers
-    assert sealers is not None
-    needed = plan.num_needed_sealers or "no number is enough"
-    yield "sealers needed", f"{needed} (these figures are for {sealers.num_sealers}, which do not train)"
-    pool = f"{format_bytes(sealers.pool_bytes)} from {format_count(sealers.batch_updates, 'update')}"
-    yield "pool", f"{pool}, once per round"
-    yield "compute", f"{sealers.time_share:.0%} of its time, with one core and a worker's device"
-    down = format_bytes(round(86_400 * sealers.download_bytes_per_s))
-    up = format_bytes(round(86_400 * sealers.upload_bytes_per_s))
-    most_up = format_bytes(round(86_400 * sealers.max_upload_bytes_per_s))
-    yield "traffic per day", f"{down} down, and from {up} to {most_up} up, as far as its connection allows"
-    yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in sealers.loads.items())
-    yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
-    yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU"
-    disk = format_bytes(plan.follower_disk_bytes + sealers.scratch_bytes)
-    yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for pooling"
-
-
-def _iter_public_advice(plan: RunPlan) -> Iterator[str]:
-    sealers = plan.sealers
-    timing = plan.timing
-    assert sealers is not None
-    if timing.bottleneck != "training" and timing.busy_s[timing.bottleneck] > timing.round_s:
-        yield (
-            f"Guests cannot keep up with the pools, because of their {timing.bottleneck}, and will fall behind. To "
-            "avoid that, raise outer.round_s."
-        )
-    if plan.is_capped:
-        yield (
-            f"Guests wait in each round, because an update counts for at most {plan.round_tokens:,} tokens. To avoid "
-            "that, raise the budget (--tokens) or lower outer.round_s."
-        )
-    if sealers.is_stretched:
-        yield "The sealers' speed sets the length of a round, because they spend at most half of their time on pooling."
-    if sealers.keeps_up:
-        return
-    problem = "The sealers cannot keep up with the guests, so some updates will miss their round."
-    if plan.num_needed_sealers is not None:
-        yield f"{problem} Use {format_count(plan.num_needed_sealers, 'sealer')}, or give them faster connections."
-    elif sealers.loads["batch"] > 1:
-        yield f"{problem} Use more sealers, or fewer guests."
-    else:
-        yield f"{problem} Give them faster connections (--sealer-mbit), or raise outer.round_s."
 
 
 def _describe_waste(plan: RunPlan) -> str:

@@ -9,6 +9,7 @@ The *digest* is a hash of the merged model, and a peer has *diverged* if it has 
 
 from __future__ import annotations
 
+import re
 import shutil
 import textwrap
 import time
@@ -93,10 +94,19 @@ def status(
     for name, text in _build_rows(folder, statistics, is_running=is_running, age_s=age_s):
         lines = []
         for paragraph in text.split("\n"):
-            lines += textwrap.wrap(escape_name(paragraph), columns) or [""]
+            lines += _wrap(escape_name(paragraph), columns)
         print(name.ljust(NAME_COLUMNS) + next_line.join(lines))
     for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
+
+
+def _wrap(text: str, columns: int) -> list[str]:
+    """Break `text` into lines, but not within a `command`, which the user may want to copy."""
+    if "`" not in text:
+        return textwrap.wrap(text, columns) or [""]
+    protected = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), text)
+    lines = textwrap.wrap(protected, columns, break_long_words=False, break_on_hyphens=False)
+    return [line.replace("\0", " ") for line in lines]
 
 
 def describe_state(age_s: float, *, is_running: bool) -> str:
@@ -202,7 +212,7 @@ def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
     credit = f"{format_tokens(guest.num_credited_tokens)} tokens in {updates}"
     yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"
     if guest.num_submitted:
-        yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used since the node's last start"
+        yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used"
     if guest.num_unused and guest.last_reason in REASONS:
         yield "", f"the last unused update did not count because {REASONS[guest.last_reason].cause}"
 
@@ -211,6 +221,8 @@ def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]
     guests = f"{pooling.num_guests} known, {pooling.num_established} established"
     queued = format_count(pooling.num_queued, "update")
     yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
+    places = f"{pooling.num_placed} of {pooling.num_places} taken, {pooling.num_waiting} waiting"
+    yield "places", f"{places} (assuming {pooling.link} Mbit/s down/up, see `join --link`)"
     if pooling.num_recent:
         yield "work used", pooling.describe_use()
     screened = [guest for guest in pooling.screened if guest.is_current]

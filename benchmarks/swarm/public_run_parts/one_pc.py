@@ -1,0 +1,225 @@
+"""Simulate a public run of `1b` whose only sealer is a home PC, with rounds of five minutes.
+
+The sealer has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
+The simulator is that of `relaying`, with its slower gossip. Its small messages take no time, so each node's upload is
+lowered by what they would use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+import statistics
+from dataclasses import replace
+
+from benchmarks.common.report import Report
+from benchmarks.swarm.public_run_parts.relaying import GB_PER_DAY, GOSSIP_SLOWDOWN, MIN_USED_SHARE, read_traffic
+from spikemesh.errors import PeerUnreachable
+from spikemesh.lm.plan.planner import Scenario, plan_run
+from spikemesh.lm.plan.sealer import RELAYED_SHARE, SealerPlan
+from spikemesh.lm.presets import load_preset
+from spikemesh.run.costs.usage import DAY_S
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, Receipt, Selection, Submission, encode_delta
+from spikemesh.swarm.pooling.limits import estimate_delta_bytes
+from spikemesh.swarm.pooling.link import HOME_LINK, Link
+from spikemesh.swarm.sync.gossip import GossipConfig
+from spikemesh.swarm.sync.rpc import call_peer
+from tests.support.deltas import select_top_k
+from tests.support.sim import run_in_virtual_time
+from tests.support.sim.fixtures import make_update
+from tests.support.sim.hostile_guests import connect, hold_permit
+from tests.support.sim.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
+
+ROUND_S = 300.0
+PRESET = load_preset("1b", {"outer.round_s": ROUND_S})
+MEMBER_ROUND_S = 113.0
+"""The length of a member's round of `1b`, as `plan` estimates it."""
+
+GUEST_LINKS = (Link(25, 5), Link(50, 10), Link(50, 10), Link(100, 20), Link(250, 40))
+SLOW_LINK = Link(16, 1)
+ONE_PC = Setup(
+    num_parameters=PRESET.family.num_parameters,
+    num_sealers=1,
+    round_s=ROUND_S,
+    sealer_link=HOME_LINK,
+    assumed_link=HOME_LINK,
+    guest_links=GUEST_LINKS,
+    gossip_mbit=0.2,
+)
+GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
+
+WARM_UP_ROUNDS = 6
+ARRIVAL_ROUNDS = 36
+NUM_FLOODING_KEYS = 500
+
+
+def plan_one_pc(num_guests: int) -> SealerPlan:
+    plan = plan_run(PRESET, Scenario(num_workers=num_guests, mbit=10, keep_gb=4, is_public=True))
+    assert plan.sealers is not None
+    return plan.sealers
+
+
+def make_member_delta(swarm: PublicSwarm, seq: int) -> bytes:
+    """Return a delta that stands for the real size. It has fewer values, because its header does not shrink."""
+    values = swarm.model.make_changes(swarm.theta0, seq)
+    exponent = swarm.genesis.fixed_point_exponent
+    fraction = PRESET.outer.topk_fraction
+    real_bytes = estimate_delta_bytes(ONE_PC.num_parameters, fraction)
+    while True:
+        indices = select_top_k(values, fraction)
+        delta = encode_delta(QuantizedDelta.from_values(values[indices], indices, len(values), TOP_K, exponent))
+        if SCALE * len(delta) <= real_bytes:
+            return delta
+        fraction *= 0.97
+
+
+async def train_as_member(swarm: PublicSwarm) -> None:
+    sealer = swarm.sealers[0]
+    ledger = sealer.ledger
+    while True:
+        await asyncio.sleep(MEMBER_ROUND_S)
+        records = ledger.records
+        seq = records.find_max_seq(sealer.id) + 1
+        delta = make_member_delta(swarm, seq)
+        seen = records.make_version_vector(sealer.id)
+        record, _ = make_update(
+            0, seq, delta=delta, invite=None, run_id=ledger.run_id, clock=records.next_clock, version_vector=seen
+        )
+        assert await sealer.publish(record, delta)
+
+
+def count_used(swarm: PublicSwarm) -> int:
+    records = swarm.sealers[0].ledger.records
+    return sum(records.count_credit(guest.node.id).num_updates for guest in swarm.guests)
+
+
+def compute_used_share(swarm: PublicSwarm) -> float:
+    """Return the share of all updates so far that are in pools, apart from those on their way into the next."""
+    pooler = swarm.sealers[0].pooler
+    assert pooler is not None
+    num_made = 0
+    for guest in swarm.guests:
+        outbox = guest.node.ledger.outbox
+        if outbox.newest is not None:
+            is_on_its_way = outbox.unsent is not None or guest.node.id in pooler.queue.waiting
+            num_made += outbox.newest.body.seq - is_on_its_way
+    return count_used(swarm) / num_made
+
+
+async def measure_rounds(swarm: PublicSwarm, num_guests: int, num_rounds: int) -> float:
+    """Let rounds pass, and return the updates in their pools as a share of one per guest and round."""
+    before = count_used(swarm)
+    await asyncio.sleep(num_rounds * ROUND_S)
+    return (count_used(swarm) - before) / (num_guests * num_rounds)
+
+
+async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
+    async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
+        swarm.spawn(train_as_member(swarm))
+        await swarm.add_guests(num_guests)
+        await asyncio.sleep(WARM_UP_ROUNDS * ROUND_S)
+        guests = [guest.node for guest in swarm.guests]
+        before = read_traffic(swarm, swarm.sealers + guests)
+        swarm.network.pair_bytes.clear()
+
+        used_share = await measure_rounds(swarm, num_guests, num_rounds)
+        note = f"of one update per guest and round, for {num_guests} guests and {num_rounds} rounds"
+        report.at_least("steady.used", used_share, "share", target=MIN_USED_SHARE, note=note)
+        sizes = [node.ledger.outbox.newest.body.delta_bytes for node in guests if node.ledger.outbox.newest]
+        sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
+        report.at_least("steady.signs", sent_share, "share", target=MIN_USED_SHARE, note="sent in the last updates")
+        report.record("steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged a pool")
+        report.record("steady.worst_lag", swarm.worst_lag_s, "s")
+
+        to_daily_gb = DAY_S / (num_rounds * ROUND_S) / 1e9
+        pairs = list(zip(before, read_traffic(swarm, swarm.sealers + guests), strict=True))
+        downloads = [(end.download - start.download) * to_daily_gb for start, end in pairs]
+        uploads = [(end.upload - start.upload) * to_daily_gb for start, end in pairs]
+        for direction, (sealer_gb, *guests_gb) in (("download", downloads), ("upload", uploads)):
+            report.record(f"steady.sealer_{direction}", sealer_gb, GB_PER_DAY)
+            report.record(f"steady.median_{direction}", statistics.median(guests_gb), GB_PER_DAY, note="of a guest")
+            report.record(f"steady.largest_{direction}", max(guests_gb), GB_PER_DAY, note="of a guest")
+
+        pair_bytes = list(swarm.network.pair_bytes.values())
+        rng = random.Random(0)
+        draws = [sum(rng.sample(pair_bytes, round(RELAYED_SHARE * len(pair_bytes)))) for _ in range(100)]
+        note = "in and again out, for a random tenth of the pairs, if the relay is as fast as a direct connection"
+        report.record("steady.relay", statistics.mean(draws) * to_daily_gb, GB_PER_DAY, note=note)
+        report.record("steady.relay_worst", max(draws) * to_daily_gb, GB_PER_DAY, note="of 100 such choices")
+
+    plan = plan_one_pc(num_guests)
+    report.at_least("plan.places", plan.num_places, "guests", target=num_guests)
+    report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY)
+    report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY)
+    report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY)
+
+
+async def ask_for_place(swarm: PublicSwarm) -> None:
+    transport = await connect(swarm)
+    while True:
+        await asyncio.sleep(swarm.rng.uniform(0, ROUND_S / 2))
+        with contextlib.suppress(PeerUnreachable):
+            await call_peer(transport, swarm.sealers[0].transport.address, Submission(), Receipt)
+
+
+async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8) -> None:
+    """All guests arrive at once with nothing. When those with a place have settled in, a flood of keys follows."""
+    async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
+        sealer = swarm.sealers[0]
+        assert sealer.pooler is not None
+        places = sealer.pooler.queue.places
+        swarm.spawn(train_as_member(swarm))
+        for _ in range(num_guests):
+            swarm.spawn(swarm.follow_link())
+        credited = []
+        for _ in range(ARRIVAL_ROUNDS):
+            await asyncio.sleep(ROUND_S)
+            credited.append(len(sealer.ledger.records.guests))
+        holders = set(places.holders)
+        report.at_least("crowd.places", len(holders), "guests", target=plan_one_pc(num_guests).num_places)
+        for name, count in (("first", 1), ("half", len(holders) / 2), ("all", len(holders))):
+            rounds = next((number for number, found in enumerate(credited, 1) if found >= count), math.inf)
+            report.record(f"crowd.{name}_credited", rounds * ROUND_S / 60, "min", note="after they follow the link")
+
+        used_share = await measure_rounds(swarm, len(holders), num_rounds)
+        report.at_least("crowd.used", used_share, "share", target=MIN_USED_SHARE, note="of one per place and round")
+        note = "of all updates since the arrival"
+        report.at_least("crowd.used_overall", compute_used_share(swarm), "share", target=MIN_USED_SHARE, note=note)
+        note = "were told in the last round that the run is full"
+        report.at_least("crowd.waiting", places.num_waiting, "guests", target=num_guests - len(holders), note=note)
+        others = [transport for key, transport in swarm.network.transports.items() if key not in {sealer.id, *holders}]
+        received_bytes = sum(transport.received_bytes.total() for transport in others)
+        waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
+        report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a place together")
+        num_trained = sum(
+            bool(guest.node.ledger.outbox.newest) for guest in swarm.guests if guest.node.id not in holders
+        )
+        report.at_most("crowd.trained_without_place", num_trained, "guests", target=0)
+
+        for _ in range(NUM_FLOODING_KEYS):
+            swarm.spawn(ask_for_place(swarm))
+        for _ in range(4):
+            swarm.spawn(hold_permit(swarm, sealer.transport.address))
+        used_share = await measure_rounds(swarm, len(holders), num_rounds)
+        note = f"while {NUM_FLOODING_KEYS} further keys ask for a place, and four download without pause"
+        report.at_least("flood.used", used_share, "share", target=MIN_USED_SHARE, note=note)
+        report.at_most("flood.displaced", len(holders.difference(places.holders)), "guests", target=0)
+
+
+async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
+    """The sealer assumes the default link, but has a twentieth of its upload. It does not train."""
+    async with PublicSwarm(replace(ONE_PC, sealer_link=SLOW_LINK), gossip=GOSSIP) as swarm:
+        await swarm.add_guests(num_guests)
+        await asyncio.sleep(num_rounds * ROUND_S)
+        pace = await measure_rounds(swarm, num_guests, num_rounds)
+        report.record("slow.pace", pace, "share", note=f"of one update per guest and round, at {SLOW_LINK} Mbit/s")
+        report.record("slow.used", compute_used_share(swarm), "share", note="of the updates that guests have trained")
+        report.record("slow.worst_lag", swarm.worst_lag_s, "s")
+
+
+def measure_one_pc(report: Report) -> None:
+    with scale_limits():
+        for play in (play_steady, play_crowd, play_slow_line):
+            run_in_virtual_time(play(report))
