@@ -293,7 +293,10 @@ class StepHook:
         return Outcome.CONTINUE
 
     async def _wait_for_guest_round(self) -> Outcome:
+        is_rejected = self._rounds.guest.is_rejected
         await self._worker.call(self._rounds.wait_for_guest_round(self._must_guest_wait))
+        if is_rejected:  # The cause may lie in what the unused updates have left in the weights.
+            self._take_merged_weights(discard_changes=True)
         return Outcome.CONTINUE
 
     async def _rebase(self) -> Outcome:
@@ -326,13 +329,12 @@ class StepHook:
         return outcome
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
-        """Rebase onto the latest merged weights. With `discard_changes` or after a rollback, drop local progress."""
+        """Rebase onto the latest merged weights. Drop local progress with `discard_changes`, or if it is spoiled."""
         if not (discard_changes or self._rounds.has_new_weights):
             return
-        old_rollback_id = self._rounds.rollback_id
+        old_records = self._rounds.records
         theta = self._rounds.take_weights()
-        is_rolled_back = self._rounds.rollback_id != old_rollback_id
-        if discard_changes or is_rolled_back:
+        if discard_changes or self._rounds.is_spoiled_since(old_records):
             self._learner.reset(theta)
         else:
             self._learner.outer.rebase(theta)

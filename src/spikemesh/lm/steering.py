@@ -52,7 +52,11 @@ def describe_new_dataset(
         )
     check_enough_text(corpus)
     notices = [describe_corpus(corpus), describe_tokens(TokenizedText(corpus.train_text, family.tokenizer))]
-    notices += find_dataset_warnings(listing, choose_founder_options(location, listing))
+    permissions = choose_founder_options(location, listing)
+    notices += find_dataset_warnings(listing, permissions)
+    if config.with_options(permissions) != config:
+        text = "this node and all sealers need that option too, or they can neither train nor screen on the dataset"
+        notices.append(Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint="Start them again with it."))
     if config.data or config.eval_data:
         text = "this node keeps its own text. A sealer rejects honest work if that does not resemble the new dataset"
         hint = "If it does not, change or unset the options `data` and `eval-data` on each sealer (`spikemesh config`)."

@@ -13,8 +13,8 @@ from spikemesh.errors import ModerationError
 from spikemesh.run.admin.steering import find_rollback_target
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint
-from spikemesh.run.monitor.steering import find_spike
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.moderation import Steer, decide
 from spikemesh.swarm.roles.admin import make_draft
@@ -48,7 +48,7 @@ def test_useless_or_harmful_change_is_refused(changes: Settings) -> None:
     [
         ([3.0, 2.0, 2.05], None, None),
         ([3.0, 2.0, 2.01, 2.08, 4.0], None, (300, 0.1)),
-        ([3.0, 2.0, 4.0], {"old_learning_rate": 0.02}, (200, 0.02)),
+        ([3.0, 2.0, 4.0], {"old_learning_rate": 0.02}, (250, 0.02)),
         ([3.0, 2.0, 4.0], {"old_learning_rate": 0.9}, (200, None)),
         ([3.0, 2.0, 1.9, 4.0], {"old_learning_rate": 0.9}, (300, 0.1)),
         ([3.0, 2.0, 4.0], {"has_new_dataset": True}, None),
@@ -61,8 +61,23 @@ def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: 
         for number, loss in enumerate(losses, 1)
     ]
     changes = [] if change is None else [SettingsChange(number=1, num_tokens=250, text="", **change)]
-    notice = find_spike(SimpleNamespace(validation_curve=curve, changes=changes, learning_rate=0.3))
+    fields = {"pooling": None, "num_tokens": 999, "num_banned_tokens": 0}
+    notice = find_divergence(SimpleNamespace(validation_curve=curve, changes=changes, learning_rate=0.3, **fields))
     assert advice == (notice and (notice.fields["to_tokens"], notice.fields["learning_rate"]))
+
+
+@pytest.mark.parametrize(("reason", "is_advised"), [("low reputation", True), ("scaled down", True), ("copy", False)])
+def test_advice_if_screening_has_prevented_the_spike(reason: str, is_advised: bool) -> None:
+    stats = SimpleNamespace(
+        validation_curve=[],
+        changes=[SettingsChange(number=1, num_tokens=250, text="", old_learning_rate=0.02)],
+        learning_rate=2.0,
+        pooling=SimpleNamespace(num_recent=20, num_recent_used=2, main_reason=reason),
+        num_tokens=300,
+        num_banned_tokens=0,
+    )
+    advice = str(find_divergence(stats))
+    assert ("--lr 0.02" in advice and "--to-tokens 250" in advice) == is_advised
 
 
 @pytest.mark.long

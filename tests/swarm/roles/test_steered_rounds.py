@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -29,6 +30,21 @@ def test_guest_follows_within_two_rounds(tmp_path: Path, old_s: float, new_s: fl
         assert guest.num_lost_steps == 0
 
     run_public(scenario, replace(make_genesis(), round_s=old_s))
+
+
+@pytest.mark.parametrize(("new_rate", "num_resets"), [(0.6, 0), (0.1, 1)])
+def test_guest_drops_its_local_weights_after_a_steep_cut(tmp_path: Path, new_rate: float, num_resets: int) -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        guest = await start_guest(mesh, model, tmp_path)
+        learner = guest.trainer.learner
+        with mock.patch.object(learner, "reset", wraps=learner.reset) as reset:
+            for rate in (1.0, new_rate):
+                await mesh.decide(Steer(Settings(learning_rate=rate)))
+                await guest.wait_for_credit(mesh, 3)
+        assert reset.call_count == num_resets
+
+    run_public(scenario, make_genesis())
 
 
 def test_guest_on_hold_neither_trains_nor_downloads_and_then_catches_up(tmp_path: Path) -> None:

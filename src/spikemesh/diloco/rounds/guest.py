@@ -63,6 +63,11 @@ class GuestTimer:
         """The size that the next update may have."""
         return self._node.submitter.max_bytes
 
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the guest is paused because no sealer uses its updates."""
+        return self._node.submitter.obstacle == "unused"
+
     def start_step(self) -> None:
         self._step_start_s = self._now_s()
 

@@ -244,6 +244,14 @@ class RoundManager:
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
         return theta
 
+    def is_spoiled_since(self, old: RecordSet) -> bool:
+        """Return whether training on the weights of `old` must be discarded: after a rollback, or a diverging rate."""
+        old_rate = old.roster.settings.learning_rate or 0.0
+        new_rate = self.records.roster.settings.learning_rate or 0.0
+        # Screening keeps a guest's divergence out of the merged model, so no rollback may come to repair its weights.
+        may_have_diverged = self.is_guest and new_rate < old_rate / 2
+        return may_have_diverged or old.manifest.body.rollback_id != self.rollback_id
+
     def note_weights_in_model(self) -> None:
         """Note that the next step trains on the weights that were last taken."""
         if self.is_guest:

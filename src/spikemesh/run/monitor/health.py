@@ -16,9 +16,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
-from spikemesh.run.monitor.steering import find_divergence
 from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 

@@ -82,6 +82,11 @@ class GuestLog:
         self.is_recent_established = bool(established)
         self._rounds.append([])
 
+    def forget_recent(self) -> None:
+        """Start `recent` afresh, so that it shows whether the admin's change has helped."""
+        self._rounds = deque([list[_Judged]()], maxlen=RECENT_ROUNDS)
+        self.recent = Counter()
+
     def get_outcomes(self, key: bytes) -> tuple[Outcome, ...]:
         return self._outcomes.get(key, ())
 
