@@ -33,7 +33,7 @@ from benchmarks.model.quality_parts.lab import BPB
 from benchmarks.swarm.rehearsal_parts.baseline import train_centralized
 from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import Plan, Rehearsal
-from benchmarks.swarm.rehearsal_parts.world import World
+from benchmarks.swarm.rehearsal_parts.world import Crowd
 from spikemesh.lm.presets import load_preset
 from spikemesh.models.evaluation import evaluate
 from spikemesh.utils.system.process import treat_termination_as_interrupt
@@ -68,7 +68,7 @@ def play(report: Report, plan: Plan, output: Path) -> None:
     with ExitStack() as stack:
         host = stack.enter_context(serve_installer(CACHE))
         start_s = time.monotonic()
-        world = World(stack, CACHE, output, [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"])
+        world = Crowd(stack, CACHE, output, [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"])
         rehearsal = Rehearsal(world, plan, host)
         rehearsal.play()
         duration_s = time.monotonic() - start_s - rehearsal.install_s

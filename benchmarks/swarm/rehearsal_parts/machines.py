@@ -37,6 +37,7 @@ class Machine:
         self.host = host
         self.home = home
         self.log_path = log_folder / f"{host.name}.log"
+        self.variables: dict[str, str] = {}
         self._node: subprocess.Popen[bytes] | None = None
         for name in (self.nodes_folder, ".config"):
             shutil.rmtree(home / name, ignore_errors=True)
@@ -107,7 +108,7 @@ class Machine:
             return subprocess.Popen(
                 [*prefix, *self._build_terminal(line)],
                 cwd=self.home,
-                env={**self._build_variables(), **SHARED_VARIABLES, **variables},
+                env={**self._build_variables(), **SHARED_VARIABLES, **self.variables, **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=stdout or log,
                 stderr=log,
@@ -123,16 +124,20 @@ class Machine:
         return output.decode(errors="replace")
 
 
-class Server(Machine):
-    """The organizer's computer, which uses the spikemesh of this clone."""
-
-    nodes_folder = "runs"
+class PreinstalledMachine(Machine):
+    """A computer that uses the spikemesh of this clone."""
 
     def _build_variables(self) -> dict[str, str]:
         variables = super()._build_variables()
         del variables["PYTHONPYCACHEPREFIX"]
         variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
         return variables
+
+
+class Server(PreinstalledMachine):
+    """The organizer's computer."""
+
+    nodes_folder = "runs"
 
 
 class Attacker(Machine):

@@ -5,7 +5,6 @@ Each fault waits until it has had its effect, so a rehearsal in which one has no
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import time
@@ -17,7 +16,7 @@ from typing import Any
 
 from benchmarks.swarm.rehearsal_parts.installer import RELEASE
 from benchmarks.swarm.rehearsal_parts.machines import Machine
-from benchmarks.swarm.rehearsal_parts.world import World, is_done
+from benchmarks.swarm.rehearsal_parts.world import Crowd, is_done, read_page
 from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
@@ -49,7 +48,7 @@ class Rehearsal:
         final: The last statistics of the nodes that were running at the end, by the machine's name.
     """
 
-    def __init__(self, world: World, plan: Plan, host: Host) -> None:
+    def __init__(self, world: Crowd, plan: Plan, host: Host) -> None:
         self.install_s = 0.0
         self.final: dict[str, NodeStatistics] = {}
         self._world = world
@@ -78,8 +77,7 @@ class Rehearsal:
 
     def _read_page(self) -> dict[str, Any]:
         """Return what the page shows to a visitor."""
-        state = re.search(r'<script[^>]*"application/json"[^>]*>(.*?)</script>', self._page_path.read_text(), re.DOTALL)
-        return json.loads(state[1])
+        return read_page(self._page_path)
 
     def _join(self, guest: Machine) -> None:
         """Join by the site's ticket, because the host on loopback is outside the emulated network."""
@@ -99,14 +97,14 @@ class Rehearsal:
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
         model = f"--preset {self._plan.preset} --set outer.round_s={self._plan.round_s}"
         run = f"--public {model} --tokens {budget} {data}"
-        swarm = f"--workers {len(world.guests)} --sealers {len(world.sealers)} --tokens-per-s 1000"
+        swarm = f"--workers {len(world.guests)} --sealers {len(world.sealers)} --link 1000/1000 --tokens-per-s 1000"
         world.server.run(f"spikemesh plan {run} {swarm}")
         world.server.run(
             f"spikemesh init runs/open {run} --name {self._plan.preset} --eval-data {self._private_text} "
             f"--relay {world.relay.url} --wheels {self._host.folder / RELEASE}"
         )
         shutil.copytree(self._site, self._host.folder / "site", dirs_exist_ok=True)
-        world.server.start_node("spikemesh join runs/open --bind 0.0.0.0:4433")
+        world.server.start_node("spikemesh join runs/open --bind 0.0.0.0:4433 --link 1000/1000")
         world.wait_for(world.server, "is a sealer", lambda stats: stats.pooling)
 
     def _install(self) -> None:
@@ -127,7 +125,7 @@ class Rehearsal:
         world = self._world
         ticket = world.server.run("spikemesh admin invite runs/open alice").strip()
         world.alice.start_node(
-            f"spikemesh join {ticket} --no-train --bind 0.0.0.0:4433 --eval-data {self._private_text} "
+            f"spikemesh join {ticket} --no-train --link 1000/1000 --eval-data {self._private_text} "
             "--allow-private-addresses"
         )
         world.wait_for(world.alice, "has joined", lambda stats: stats.num_peers)

@@ -1,24 +1,16 @@
-"""The machines of a rehearsal and the network between them.
-
-server      The organizer's node, which is a sealer and writes the page. It has a public address.
-alice       The second sealer. It also has a public address.
-windows     A guest under Wine. Like all guests, it is behind its own NAT.
-steady      A guest that trains from start to end.
-slow        A guest that is frozen for two thirds of the time.
-attacker    A guest that becomes established, and then reverses its updates.
-commuter    A guest that stops, and comes back.
-quitter     A guest that is killed, and never comes back.
-latecomer   A guest that joins while the data server is down.
-"""
+"""The machines of a rehearsal and the network between them."""
 
 from __future__ import annotations
 
+import json
+import re
 import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 from benchmarks.swarm.rehearsal_parts.data_server import DataServer
 from benchmarks.swarm.rehearsal_parts.machines import Attacker, Machine, Server, WindowsMachine
@@ -37,35 +29,26 @@ AWAKE_POLLS = 2
 
 
 class World:
-    """Everything that it starts ends with `stack`. The home folders are in `cache`, and all results in `output`."""
+    """A network with a relay and a data server. A subclass adds the machines, and then calls `split`.
 
-    def __init__(self, stack: ExitStack, cache: Path, output: Path, data_files: Sequence[Path]) -> None:
+    Everything that it starts ends with `stack`, and all results are in `output`.
+    """
+
+    server: Machine
+    sealers: list[Machine]
+    guests: list[Machine]
+
+    def __init__(self, stack: ExitStack, output: Path, data_files: Sequence[Path]) -> None:
         self.output = output
         self._start_s = time.monotonic()
-        self._lab = stack.enter_context(Lab())
-        self.relay = RelayProcess(self._lab.host("relay"))
+        self.lab = stack.enter_context(Lab())
+        self.relay = RelayProcess(self.lab.host("relay"))
         self.relay.start()
         stack.callback(self.relay.kill)
-        self.data_server = DataServer(self._lab.host("data"), data_files)
+        self.data_server = DataServer(self.lab.host("data"), data_files)
         self.data_server.start()
         stack.callback(self.data_server.stop)
-
-        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
-            return self._lab.host(name, nat=nat), cache / "homes" / name, output
-
-        self.server = Server(*place("server", nat=False))
-        self.alice = Machine(*place("alice", nat=False))
-        self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
-        self.steady = Machine(*place("steady"))
-        self.slow = Machine(*place("slow"))
-        self.attacker = Attacker(*place("attacker"))
-        self.commuter = Machine(*place("commuter"))
-        self.quitter = Machine(*place("quitter"))
-        self.latecomer = Machine(*place("latecomer"))
-        self.sealers = [self.server, self.alice]
-        self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
         self.chores: list[Iterator[None]] = []
-        self.split()
 
     @property
     def running(self) -> list[Machine]:
@@ -86,8 +69,8 @@ class World:
     def split(self, *side: Machine) -> None:
         """Cut these machines off from the others and from the relay, but not from the data. Reconnect all others."""
         others = [machine.host for machine in (*self.sealers, *self.guests) if machine not in side]
-        pairs = both_ways([machine.host for machine in side], [*others, self._lab.hosts["relay"]])
-        self._lab.set_faults(loss=LOSS, delay_s=DELAY_S, cut=pairs)
+        pairs = both_ways([machine.host for machine in side], [*others, self.lab.hosts["relay"]])
+        self.lab.set_faults(loss=LOSS, delay_s=DELAY_S, cut=pairs)
 
     def wait(self, what: str, condition: Callable[[], object]) -> None:
         """Wait for `condition`, and advance each chore at every poll.
@@ -127,6 +110,46 @@ class World:
             yield from [None] * FROZEN_POLLS
             machine.signal_node(signal.SIGCONT)
             yield from [None] * AWAKE_POLLS
+
+
+class Crowd(World):
+    """Two sealers and seven guests, whose home folders are in `cache`.
+
+    server      The organizer's node, which is a sealer and writes the page. It has a public address.
+    alice       The second sealer. It also has a public address.
+    windows     A guest under Wine. Like all guests, it is behind its own NAT.
+    steady      A guest that trains from start to end.
+    slow        A guest that is frozen for two thirds of the time.
+    attacker    A guest that becomes established, and then reverses its updates.
+    commuter    A guest that stops, and comes back.
+    quitter     A guest that is killed, and never comes back.
+    latecomer   A guest that joins while the data server is down.
+    """
+
+    def __init__(self, stack: ExitStack, cache: Path, output: Path, data_files: Sequence[Path]) -> None:
+        super().__init__(stack, output, data_files)
+
+        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
+            return self.lab.host(name, nat=nat), cache / "homes" / name, output
+
+        self.server = Server(*place("server", nat=False))
+        self.alice = Machine(*place("alice", nat=False))
+        self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
+        self.steady = Machine(*place("steady"))
+        self.slow = Machine(*place("slow"))
+        self.attacker = Attacker(*place("attacker"))
+        self.commuter = Machine(*place("commuter"))
+        self.quitter = Machine(*place("quitter"))
+        self.latecomer = Machine(*place("latecomer"))
+        self.sealers = [self.server, self.alice]
+        self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
+        self.split()
+
+
+def read_page(path: Path) -> dict[str, Any]:
+    """Return what a run's page shows to a visitor."""
+    state = re.search(r'<script[^>]*"application/json"[^>]*>(.*?)</script>', path.read_text(), re.DOTALL)
+    return json.loads(state[1])
 
 
 def is_done(stats: NodeStatistics | None) -> bool:
