@@ -104,6 +104,7 @@ def test_guests_find_a_sealer_that_returns_with_another_address_and_relay(lab: L
         sealer.kill()
         wait_for(lambda: is_paused(guest), "the pause")
         newcomer.start(str(newcomer.folder.path))
+        wait_for(lambda: newcomer.log_path.read_text().count("waiting for the run") >= 2, "the newcomer's notice")
         lab.change_address(homes[0])
         for path in list(sealer.folder.path.rglob("peers.json")):  # The guest has to find the sealer, not the reverse.
             path.unlink()

@@ -190,6 +190,7 @@ def instrument(*, cheap: bool) -> None:
     """Install the test hooks in this process."""
     if cheap:
         training_side.plan_device = lambda training, genesis: training
+        TrainingSetup.estimate_usage = lambda *_: None
     training_side.make_worker = _add_hooks(_make_fake_volunteer if cheap else training_side.make_worker)
 
 

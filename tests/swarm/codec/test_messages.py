@@ -175,7 +175,7 @@ def test_encode_ticket_rejects_invalid_fields() -> None:
     for run, peers, invite in (
         (b"", [PEER], None),
         (RUN_ID, [], None),
-        (RUN_ID, [PEER] * 4, None),
+        (RUN_ID, [PEER] * 9, None),
         (RUN_ID, [PEER], bytes(31)),
         (RUN_ID, [PeerInfo(id=b"")], None),
         (RUN_ID, [PeerInfo(id=AUTHOR, addresses=("localhost:1",))], None),

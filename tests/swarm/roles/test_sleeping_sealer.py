@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.sim.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
@@ -45,3 +46,17 @@ def test_guests_pause_for_a_night_and_resume_promptly(tmp_path: Path, phase: flo
             assert bool(guest.node.submitter.sent.num_unused) == bool(guest.num_lost_steps)
 
     run_public(scenario, make_genesis())
+
+
+def test_guest_pauses_in_time_although_its_requests_take_many_rounds_to_fail(tmp_path: Path) -> None:
+    round_s = 2.0
+
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        guest = await start_guest(mesh, model, tmp_path, step_s=round_s / 8)
+        await guest.wait_for_credit(mesh)
+        mesh.split(0)
+        await mesh.clock.sleep(2.3 * round_s)
+        assert guest.node.submitter.obstacle == "unreachable"
+
+    run_public(scenario, replace(make_genesis(), round_s=round_s))

@@ -76,6 +76,7 @@ class Submitter:
         self._holder: bytes | None = None  # The sealer that has taken the newest update, and has not judged it yet.
         self._choice = SealerChoice(context.identity.id)
         self._served_s = self._now_s()  # When the guest last had a place and nothing to deliver, or needed no place.
+        self._asked_s = math.inf  # When the guest sent the first of the requests that no sealer has answered.
         self._obstacle: Obstacle | None = None
         self._num_lacking = 0  # The number of pools that the last sealer to answer had, and this node did not.
         self._resume_s = -math.inf  # When the pause for unused updates ends.
@@ -97,7 +98,13 @@ class Submitter:
     @property
     def obstacle(self) -> Obstacle | None:
         """Why training must pause, or None if it need not."""
-        return "unused" if self._now_s() < self._resume_s else self._obstacle
+        now_s = self._now_s()
+        if now_s < self._resume_s:
+            return "unused"
+        # A request to a sleeping sealer can take several rounds to fail, so this does not wait for its result.
+        if now_s - self._asked_s >= PATIENCE_ROUNDS * self._round_s:
+            return "unreachable"
+        return self._obstacle
 
     @property
     def remaining_s(self) -> float:
@@ -147,6 +154,7 @@ class Submitter:
             else:
                 self._due_s = math.inf
                 self._served_s = self._now_s()
+                self._asked_s = math.inf
                 self._obstacle = None
             if self._is_guest():
                 self._read_credit()
@@ -178,11 +186,12 @@ class Submitter:
             await context.admission.change(ledger.empty_outbox)
             record = None
 
+        self._asked_s = min(self._asked_s, self._now_s())
         receipt = await self._find_place(record)
         if receipt is None or receipt.state == "full":
             self._due_s = math.inf
-            if receipt is not None or self._now_s() - self._served_s >= PATIENCE_ROUNDS * self._round_s:
-                self._obstacle = "unreachable" if receipt is None else "full"
+            if receipt is not None:
+                self._obstacle = "full"
             return
 
         # A round that is overdue, for example because of a long step, must not be put off again and again.
@@ -227,6 +236,7 @@ class Submitter:
             if receipt is None:
                 continue
             last_receipt = receipt
+            self._asked_s = math.inf
             self._check_for_copy(sealer, receipt)
             self._read_receipt(sealer, receipt, record)
             if receipt.state != "full":
