@@ -130,7 +130,7 @@ def go_away(world: Homes, report: Report, name: str, leave: Callable[[], None], 
     world.wait(f"the sealer was {name} for {AWAY_ROUNDS} rounds", lambda: time.monotonic() > end_s)
     pauses = [guest.read_statistics().worker.pause_reason for guest in guests]
     num_paused = sum(pause is not None and pause.code is Code.PAUSED_FOR_SEALER for pause in pauses)
-    report.at_least(f"{name}.paused", num_paused, "guests", target=len(guests))
+    report.at_least(f"{name}.paused", num_paused, "guests", target=len(guests), note="at the end of the absence")
 
     world.lab.change_address(world.server.host)
     come_back()
@@ -152,7 +152,7 @@ def repair_rate(world: Homes, report: Report) -> None:
         server.run(f"{command} --yes")
     for guest in world.guests:
         stats = world.wait_for(guest, "has the rollback", lambda stats: stats.num_removed)
-    report.record("rate.removed", stats.num_removed, "pools")
+    report.record("rate.removed", stats.num_removed, "pools", note="by the rollback")
     world.wait_for_credit(world.guests, 2)
 
 
@@ -166,7 +166,9 @@ def replace_dataset(world: Homes, report: Report) -> None:
             "trains on the new dataset",
             lambda stats: stats.dataset.num_bytes != old_bytes and stats.dataset.num_tokens,
         )
-    report.at_most("dataset.following", (time.monotonic() - start_s) / ROUND_S, "rounds", target=2)
+    report.at_most(
+        "dataset.following", (time.monotonic() - start_s) / ROUND_S, "rounds", target=2, note="until the last guest"
+    )
 
 
 def finish(world: Homes, report: Report) -> None:
@@ -184,12 +186,14 @@ def finish(world: Homes, report: Report) -> None:
         guest.stop_node()
     server.stop_node("spikemesh stop runs/open")
 
-    report.at_most("digests", len({node.digest for node in final}), "digests", target=1)
-    report.at_most("guest_starts", max(node.num_starts for node in final[1:]), "starts", target=1)
+    report.at_most("digests", len({node.digest for node in final}), "digests", target=1, note="among five nodes")
+    report.at_most("guest_starts", max(node.num_starts for node in final[1:]), "starts", target=1, note="the most")
     good_tokens = stats.changes[0].num_tokens
     earlier = min(point.bits_per_byte for point in stats.validation_curve if point.num_tokens <= good_tokens)
-    report.record("loss.before_steering", earlier, "bits per byte")
-    report.at_most("loss.final", stats.validation_curve[-1].bits_per_byte, "bits per byte", target=earlier)
+    report.record("loss.before_steering", earlier, "bits per byte", note="validation")
+    report.at_most(
+        "loss.final", stats.validation_curve[-1].bits_per_byte, "bits per byte", target=earlier, note="validation"
+    )
 
     # Add up the pools that count, independently of the totals from which the page is made.
     records = read_records(server.home / "runs/open")
@@ -204,7 +208,7 @@ def finish(world: Homes, report: Report) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
-    report = Report(__file__, parser=parser)
+    report = Report(__file__, parser=parser, silent=True)
     if not (report.arguments.stories / "train.jsonl.gz").is_file():
         parser.error("--stories must be a folder with the file train.jsonl.gz")
     if missing := find_missing_requirement():

@@ -23,10 +23,9 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
     points = [point for point in stats.validation_curve if point.num_tokens > start_tokens]
     best = min((point.bits_per_byte for point in points), default=0.0)
     good_tokens = max((point.num_tokens for point in points if point.bits_per_byte <= GOOD_RATIO * best), default=0)
-    pooling = stats.pooling
     if points and points[-1].bits_per_byte > SPIKE_RATIO * best:
         text = f"the validation loss has risen from {best:.3f} to {points[-1].bits_per_byte:.3f} bpb"
-    elif pooling is not None and is_much_unused(pooling) and pooling.main_reason in UPHILL_REASONS:
+    elif _has_stalled(stats):
         text = "many of the guests' updates do not lower the loss, so the learning rate may be too high"
     else:
         return None
@@ -41,6 +40,16 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
         steps.append(f"undo the harm with `spikemesh admin rollback FOLDER --to-tokens {to_tokens}`")
     hint = f"The admin can {', and then '.join(steps)}." if steps else ""
     return Notice.warning(Code.TRAINING_DIVERGES, text, hint=hint, to_tokens=to_tokens, learning_rate=learning_rate)
+
+
+def _has_stalled(stats: NodeStatistics) -> bool:
+    """Return whether this sealer rejects many updates for raising the loss, and the rate is a likely cause."""
+    pooling = stats.pooling
+    if pooling is None or not is_much_unused(pooling) or pooling.main_reason not in UPHILL_REASONS:
+        return False
+    # One of several sealers may be at fault itself, while the others advance the run.
+    _, old_rate = _find_last_rate_change(stats)
+    return 0 < old_rate < (stats.learning_rate or 0.0) or len(stats.sealers) == 1
 
 
 def _find_last_rate_change(stats: NodeStatistics) -> tuple[int, float]:
