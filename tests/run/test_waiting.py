@@ -25,7 +25,7 @@ from spikemesh.run.keys import get_current_ticket, get_public_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.startup import open_node
 from spikemesh.run.waiting import MAX_RETRY_S, PAGE_PERIOD_S, REMINDER_PERIOD_S
-from spikemesh.swarm.codec import PeerInfo, decode_ticket
+from spikemesh.swarm.codec import PeerInfo, Receipt, decode_ticket
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_info
@@ -121,6 +121,32 @@ def test_interrupted_download_of_the_weights_goes_on(founder: RunFolder, page: m
         await asyncio.sleep(REMINDER_PERIOD_S)
         Joined(founder.path)
         await guest.wait_for(Code.PEER_CONNECTED)
+
+    simulate(scenario)
+
+
+def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
+    founder: RunFolder, page: mock.Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = mock.Mock(return_value=Receipt(state="full", due_s=0, max_bytes=0))
+    monkeypatch.setattr("spikemesh.swarm.sync.service.Service._take_submission", answer)
+    monkeypatch.setattr("spikemesh.run.startup.SMALL_MODEL_BYTES", 0)
+
+    async def scenario() -> None:
+        Joined(founder.path)
+        plan = prepare_join(URL, None, {}, mock.Mock(), model=ModelFunctions())
+        events: list[Notice] = []
+        task = asyncio.ensure_future(
+            run_node(replace(plan, training=None), until=lambda work: work, listeners=[events.append])
+        )
+        await asyncio.sleep(SOON_S)
+        assert events[-1].code == Code.WAITING_FOR_PLACE
+
+        answer.return_value = Receipt(state="ready", due_s=0, max_bytes=0)
+        answer.reset_mock()
+        await asyncio.sleep(10)
+        assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()
+        assert answer.call_count > 1, "it keeps its place until its trainer starts"
 
     simulate(scenario)
 

@@ -51,7 +51,7 @@ ONE_PC = Setup(
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
 
 WARM_UP_ROUNDS = 6
-ARRIVAL_ROUNDS = 36
+ARRIVAL_ROUNDS = 20
 NUM_FLOODING_KEYS = 500
 
 
@@ -150,10 +150,12 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         report.record("steady.relay_worst", max(draws) * to_daily_gb, GB_PER_DAY, note="of 100 such choices")
 
     plan = plan_one_pc(num_guests)
-    report.at_least("plan.places", plan.num_places, "guests", target=num_guests)
+    report.at_least(
+        "plan.places", plan.num_places_with_member, "guests", target=num_guests, note="while a member trains"
+    )
     report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY)
     report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY)
-    report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY)
+    report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY, note="without a member's updates")
 
 
 async def ask_for_place(swarm: PublicSwarm) -> None:
@@ -177,8 +179,13 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         for _ in range(ARRIVAL_ROUNDS):
             await asyncio.sleep(ROUND_S)
             credited.append(len(sealer.ledger.records.guests))
+            progress = (
+                f"{len(swarm.guests)} guests have started, {credited[-1]} have credit, {count_used(swarm)} updates"
+            )
+            print(f"round {len(credited)}: {progress}", flush=True)
         holders = set(places.holders)
-        report.at_least("crowd.places", len(holders), "guests", target=plan_one_pc(num_guests).num_places)
+        num_planned = plan_one_pc(num_guests).num_places_with_member
+        report.at_least("crowd.places", len(holders), "guests", target=num_planned, note="the target is the plan's")
         for name, count in (("first", 1), ("half", len(holders) / 2), ("all", len(holders))):
             rounds = next((number for number, found in enumerate(credited, 1) if found >= count), math.inf)
             report.record(f"crowd.{name}_credited", rounds * ROUND_S / 60, "min", note="after they follow the link")
@@ -196,7 +203,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         num_trained = sum(
             bool(guest.node.ledger.outbox.newest) for guest in swarm.guests if guest.node.id not in holders
         )
-        report.at_most("crowd.trained_without_place", num_trained, "guests", target=0)
+        report.at_most("crowd.trained_without_place", num_trained, "guests", target=0, note="have made an update")
 
         for _ in range(NUM_FLOODING_KEYS):
             swarm.spawn(ask_for_place(swarm))
@@ -205,7 +212,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
         note = f"while {NUM_FLOODING_KEYS} further keys ask for a place, and four download without pause"
         report.at_least("flood.used", used_share, "share", target=MIN_USED_SHARE, note=note)
-        report.at_most("flood.displaced", len(holders.difference(places.holders)), "guests", target=0)
+        report.at_most("flood.displaced", len(holders.difference(places.holders)), "guests", target=0, note=note)
 
 
 async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
@@ -221,5 +228,5 @@ async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int =
 
 def measure_one_pc(report: Report) -> None:
     with scale_limits():
-        for play in (play_steady, play_crowd, play_slow_line):
+        for play in (play_crowd, play_steady, play_slow_line):
             run_in_virtual_time(play(report))

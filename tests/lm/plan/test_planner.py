@@ -208,7 +208,7 @@ def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
 
 
 @pytest.mark.parametrize("num_workers", [8, 200])
-@pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3")])
+@pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3", "--link", "100/100")])
 def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:  # noqa: F811
     def print_plan(workers: object, tokens: object, *more: str) -> str:
         return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
@@ -252,10 +252,11 @@ def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str,
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     measured = read_results("public_run.one_pc")
     sealer = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).sealers
-    assert 50 <= sealer.num_places <= measured["crowd.places"]
+    assert 50 <= sealer.num_places_with_member <= measured["crowd.places"]
     assert 86_400 * sealer.download_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_download"], rel=0.15)
     assert 86_400 * sealer.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_upload"], rel=0.15)
-    assert 86_400 * sealer.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.15)
+    # The plan leaves out the gossip, and the updates of the member in the simulation.
+    assert 86_400 * sealer.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.25)
 
 
 def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:  # noqa: F811

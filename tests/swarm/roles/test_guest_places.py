@@ -14,7 +14,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.codec import GetBlob, Message, Refusal
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, MIN_PLACES, Link, SealerTraffic
-from spikemesh.swarm.roles.applicant import Applicant
+from spikemesh.swarm.roles.applicant import MAX_UNANSWERED, Applicant
 from spikemesh.swarm.roles.guest_places import GRACE_ROUNDS, MAX_APPLICANTS, GuestPlaces
 from spikemesh.swarm.roles.submitter import MIN_TRANSFER_PATIENCE_S
 from spikemesh.swarm.sync.service import DeferredHandler
@@ -120,8 +120,9 @@ def test_newcomer_waits_through_a_restart_of_a_full_sealer_and_finds_a_later_one
             assert not await applicant.ask()
 
             await cluster.stop(0)
-            with pytest.raises(PeerUnreachable):
-                await applicant.ask()
+            for _ in range(MAX_UNANSWERED):
+                with pytest.raises(PeerUnreachable):
+                    await applicant.ask()
             sealer = await cluster.start(0, **options)
             await asyncio.sleep(1)
             assert not await applicant.ask()

@@ -145,7 +145,7 @@ def test_slow_paused_and_absent_guests_never_delay_a_pool(tmp_path: Path) -> Non
         assert [pool.time_s for pool in pools] == [ROUND_S * number for number in range(1, 9)]
         assert all(fast.node.id in pool.counts for pool in pools)
         assert slow.num_credited_steps >= 4 and paused.num_credited_steps == 0
-        assert paused.node.id not in sealer.pooler.queue._placed
+        assert paused.node.id not in sealer.pooler.place_holders
         paused.pause = None
         await paused.wait_for_credit(mesh)
         assert paused.num_lost_steps == 0

@@ -103,7 +103,7 @@ def test_guest_whose_work_no_sealer_uses_pauses_and_resumes_by_itself(tmp_path: 
             await mesh.clock.sleep(14 * ROUND_S)
         assert guest.worker.statistics().pause_reason.fields == {"obstacle": "unused"}
         assert len(guest.trainer.updates) == 9 and guest.trainer.step <= 10 * 8
-        assert sealer.pooler.queue.places._places[guest.node.id].num_silent, "it lets its place expire"
+        assert guest.node.id not in sealer.pooler.place_holders
         await guest.wait_for_credit(mesh, num_rounds=4)
         assert guest.worker.statistics().state == "training"
 

@@ -17,7 +17,7 @@ from spikemesh.swarm.ledger.outbox import Outbox
 from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
-from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, NUM_PERMITS, TURN_S, Uploads
+from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
 from tests.support.sim import run_in_virtual_time
 from tests.support.sim.fixtures import GENESIS, make_update, peer_id
@@ -81,6 +81,8 @@ def test_newcomers_with_a_place_displace_strangers_and_the_oldest_keeps_its_perm
     assert all(server.admit(peer) for peer in (0, 1, 101, 102, 100))
     for junior in range(103, 110):
         server.now_s += 2 * TURN_S
+        assert not server.admit(junior), "the last turn's replies are still on their way"
+        server.now_s += MAX_DRAIN_S
         assert not server.admit(0)
         assert server.admit(junior) and not server.admit(junior - 1)
         assert server.admit(100)

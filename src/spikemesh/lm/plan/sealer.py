@@ -1,8 +1,7 @@
 """Estimate what pooling asks of each sealer of a public run, and how many guests the sealers carry.
 
 In each round, a sealer downloads one update from each of its guests, screens them on its device, adds them up on its
-CPU and publishes one pool. It is assumed to have the same device as a guest. The traffic leaves room for one
-member with that device, such as the organizer.
+CPU and publishes one pool. It is assumed to have the same device as a guest, and not to train.
 """
 
 from __future__ import annotations
@@ -45,6 +44,7 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         num_sealers: The number of sealers for which these figures hold.
         num_places: The number of guests that they carry together. Further guests wait, and are not in these figures.
+        num_places_with_member: The same if one member, such as a sealer, trains and publishes its own updates.
         round_s: The length of a round, in which each guest sends one update and each sealer publishes one pool.
         is_stretched: Whether rounds are longer than the run's setting, because the sealer needs that long.
         batch_updates: The number of guests' updates in a pool.
@@ -60,6 +60,7 @@ class SealerPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     num_sealers: int
     num_places: int
+    num_places_with_member: int
     round_s: float
     is_stretched: bool
     batch_updates: int
@@ -85,28 +86,24 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     footprint = estimate_footprint(preset)
     num_parameters = footprint.num_parameters
     set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_sealers)
-    member_bytes_per_s = footprint.update_bytes * tokens_per_s / preset.train.round_tokens
-    traffic = SealerTraffic(
-        num_coordinates=num_parameters,
-        num_sealers=num_sealers,
-        round_s=set_round_s,
-        member_bytes=member_bytes_per_s * set_round_s,
-    )
+    traffic = SealerTraffic(num_coordinates=num_parameters, num_sealers=num_sealers, round_s=set_round_s)
+    member_bytes = footprint.update_bytes * set_round_s * tokens_per_s / preset.train.round_tokens
+    num_places_with_member = num_sealers * replace(traffic, member_bytes=member_bytes).count_places(link)
     num_places = num_sealers * traffic.count_places(link)
     num_placed = min(num_guests, num_places)
     batch_updates = math.ceil(num_placed / num_sealers)
 
     busy_s = estimate_host_s(num_parameters, batch_updates, num_sealers) + estimate_device_s(preset, tokens_per_s)
     round_s = max(set_round_s, busy_s / CLOSING_SHARE)
-    traffic = replace(traffic, round_s=round_s, member_bytes=member_bytes_per_s * round_s)
+    traffic = replace(traffic, round_s=round_s)
     loads = traffic.compute_loads(link, batch_updates)
     interval_s = round_s * max(1.0, *loads.values())
 
     download_bytes, upload_bytes = traffic.estimate_bytes(batch_updates)
     pool_bytes = footprint.as_pool(num_sealers).update_bytes
-    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_placed + num_sealers - 1) * (pool_bytes + traffic.member_bytes)
+    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_placed + num_sealers - 1) * pool_bytes
     max_upload_bytes = min(max(upload_bytes, all_copies_bytes), interval_s * link.upload_mbit * 1e6 / 8)
-    guest_bytes = (1 + PROTOCOL_OVERHEAD) * (num_sealers * pool_bytes + traffic.member_bytes)
+    guest_bytes = (1 + PROTOCOL_OVERHEAD) * num_sealers * pool_bytes
     run_bytes = num_placed * guest_bytes + num_sealers * download_bytes
 
     smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
@@ -114,6 +111,7 @@ def plan_sealer(preset: Preset, num_sealers: int, *, num_guests: int, tokens_per
     return SealerPlan(
         num_sealers=num_sealers,
         num_places=num_places,
+        num_places_with_member=num_places_with_member,
         round_s=round_s,
         is_stretched=round_s > set_round_s,
         batch_updates=batch_updates,

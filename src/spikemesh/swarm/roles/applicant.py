@@ -21,6 +21,9 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 
 MAX_CONTACTS = 16
 
+MAX_UNANSWERED = 5
+"""A guest that never reaches a sealer stops asking after this many tries. Fewer can fail while a crowd arrives."""
+
 
 class Applicant:
     """Checks in at the `contacts`, which need not all be sealers, and at the other sealers that they name.
@@ -34,6 +37,7 @@ class Applicant:
         self._transport = transport
         self._contacts = {peer.id: peer for peer in contacts[:MAX_CONTACTS]}
         self._was_refused = False
+        self._num_unanswered = 0
         round_s = genesis.round_s or compute_default_round_s(genesis.num_coordinates, 1)
         self.period_s = min(round_s, MIN_GRACE_S) / 2
         self.is_starting: Callable[[], bool] = lambda: True
@@ -42,7 +46,7 @@ class Applicant:
         """Return whether to download the model. If no sealer has ever answered, other peers may still supply it.
 
         Raises:
-            PeerUnreachable: If the run was full, and no sealer answers now. Its sleep must not let the crowd in.
+            PeerUnreachable: If no sealer answers, and the guest should try again.
         """
         has_answer = False
         for key in rank_sealers(self._contacts, self._transport.address.id):
@@ -57,9 +61,12 @@ class Applicant:
             for other in receipt.other_sealers:
                 if len(self._contacts) < MAX_CONTACTS:
                     self._contacts.setdefault(other.id, to_peer_address(other))
-        if self._was_refused and not has_answer:
+        if has_answer:
+            return False
+        self._num_unanswered += 1
+        if self._was_refused or self._num_unanswered < MAX_UNANSWERED:  # A sealer's sleep must not let the crowd in.
             raise PeerUnreachable("no sealer answers")
-        return not self._was_refused
+        return True
 
     @contextlib.contextmanager
     def keep_place(self) -> Iterator[None]:

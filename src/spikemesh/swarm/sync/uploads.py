@@ -8,6 +8,7 @@ traffic evenly. `relaying` is the side that downloads. See docs/design/pooling.m
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from spikemesh.swarm.codec import Selection
@@ -24,6 +25,9 @@ LINGER_BYTES_PER_S = 1 << 20
 
 TURN_S = 60.0
 """A peer loses its permit to an equal that has held this node's permits for this much less time."""
+
+MAX_DRAIN_S = 300.0
+"""At a sealer, no further turn ends while the replies of the last one are on their way, for at most this long."""
 
 FORGET_AFTER_S = 3600.0
 """How often a node forgets for how long each established guest has held its permits."""
@@ -50,6 +54,8 @@ class Uploads:
         self._earlier_use_s: dict[bytes, float] = {}
         """For how long established guests have held permits before. Other keys are free, so theirs means nothing."""
         self._forget_at_s = 0.0
+        self._displaced = b""  # The peer that has last had to give way.
+        self._drained_s = 0.0
         self._allowance_bytes = FIRST_ALLOWANCE_BYTES
         self._credited_bytes = 0
 
@@ -113,23 +119,28 @@ class Uploads:
         if len(self._permits) < NUM_PERMITS:
             return True
 
-        # If all newcomers took turns, none would have the whole model, and could pass it on, until all have. The one
-        # with the oldest place therefore keeps its permit. The others take turns with the second, in case it stalls.
+        # If all guests took turns, none would have a whole blob, and could pass it on, until all have. The one with the
+        # oldest place therefore keeps its permit. The others take turns with the second, in case it stalls.
         pooler = self._context.pooler
         placed = () if pooler is None else pooler.place_holders
         rivals = [key for key in placed if key == peer_id or key in self._permits]
-        oldest_newcomer = next((key for key in rivals if not self._is_established(key)), None)
+        oldest = max(rivals, key=self._is_established, default=None)
 
         def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, bool, bool, float]:
             """Established guests come first, and then newcomers with a place. Ties go to the key served least."""
             is_established = self._is_established(key)
             use_s = self._earlier_use_s.get(key, 0.0) + current_use_s
-            return is_established, is_established or key in rivals, key == oldest_newcomer, -use_s
+            return is_established, is_established or key in rivals, key == oldest, -use_s
 
         ranks = {holder: compute_rank(holder, now_s - permit.taken_s) for holder, permit in self._permits.items()}
         lowest = min(ranks, key=ranks.__getitem__)
-        if compute_rank(peer_id, TURN_S) <= ranks[lowest]:
+        # Turns that end faster than their last replies arrive would split a slow link until all requests time out.
+        is_draining = now_s < self._drained_s and self._transport.is_sending(self._displaced)
+        turn_s = math.inf if rivals and is_draining else TURN_S
+        if compute_rank(peer_id, turn_s) <= ranks[lowest]:
             return False
+        self._displaced = lowest
+        self._drained_s = now_s + MAX_DRAIN_S
         self._release(lowest, now_s)
         return True
 

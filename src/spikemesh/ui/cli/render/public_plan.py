@@ -31,6 +31,7 @@ def iter_capacity_rows(preset: Preset, plan: RunPlan) -> Iterator[tuple[str, str
         return f"{format_count(option.num_places, 'guest')} in rounds of {format_duration(option.round_s)}"
 
     yield "places", f"{describe(sealers)}, with {format_count(num_sealers, 'sealer')} at {plan.scenario.link} Mbit/s"
+    yield "  if a member trains", f"{sealers.num_places_with_member:,}, because its own updates also need the upload"
 
     # Suggest the shortest rounds that carry all guests, or twice as many if all have a place already.
     num_wanted = sealers.num_places + (plan.num_waiting or sealers.num_places)
