@@ -188,6 +188,11 @@ LAYERS: Mapping[str, Layer] = {
         f"utils.files {NODE} run lm models ui.display",
         "msgspec starlette uvicorn prometheus_client",
     ),
+    "ui.site": _layer(
+        "the site only gathers the page, the ticket and the installer",
+        "utils.files swarm.events run lm lm.data ui.dashboard",
+        "msgspec packaging",
+    ),
     "ui.demo": _layer(
         "the demo orchestrates runs and parses no arguments",
         f"{UTILS} swarm.codec swarm.store {NODE} run {LM} lm.train {MODELS} ui.display ui.dashboard",
@@ -196,7 +201,7 @@ LAYERS: Mapping[str, Layer] = {
     "ui.cli": _layer(
         "a subcommand only parses and prints",
         f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LM} lm.train "
-        f"{MODELS} models.spiking.export ui.display ui.dashboard ui.demo",
+        f"{MODELS} models.spiking.export ui.display ui.dashboard ui.site ui.demo",
         "torch numpy msgspec typer rich",
     ),
     "__init__": _layer(

@@ -154,6 +154,7 @@ def train_example(work: Path, host: Host, variables: dict[str, str]) -> None:
 
         def check_terminals() -> None:
             assert all(terminal.poll() is None for terminal in terminals), "a guest's command has ended"
+            assert organizer.is_running, "the organizer's node has ended"
             time.sleep(1)  # Leave the CPU to the guests.
 
         def have_all_trained() -> bool:

@@ -124,7 +124,7 @@ def test_text_never_includes_the_validation_set(tmp_path: Path, has_split: bool)
         text = bytes(open_eval_text(genesis, config).read_text())
         assert passages and len(text) > 30_000 and not any(passage in text for passage in passages)
 
-    config = NodeConfig(data=str(data))
+    config = NodeConfig(data=str(data), seed=1)
     first, second = (open_eval_text(genesis, config).draw_sequences(TINY.model.tokenizer, 8, 32) for _ in range(2))
     assert not np.array_equal(first, second), "the places are secret"
 

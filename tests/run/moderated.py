@@ -123,13 +123,13 @@ def assert_no_secrets(admin: RunFolder, *outputs: str | Path) -> None:
     """Check that no text or file contains the admin key or an invite, in any encoding that the project uses."""
     key = require_admin_key(admin.read_genesis())
     invites = [key.derive_invite(invite.name) for invite in read_records(admin.path).roster.invites.values()]
-    forms = [form for secret in (key, *invites) for form in _encode_secret(secret)]
+    forms = [form for secret in (key, *invites) for form in encode_secret(secret)]
     for output in outputs:
         data = output.read_bytes() if isinstance(output, Path) else output.encode()
         assert not any(form in data for form in forms), f"a secret is in {output}"
 
 
-def _encode_secret(key: Identity) -> Iterator[bytes]:
+def encode_secret(key: Identity) -> Iterator[bytes]:
     yield from (key.secret, key.secret.hex().encode(), base64.b64encode(key.secret[:30]), repr(key.secret).encode())
     # A ticket is base32, which encodes groups of five bytes. The secret can start anywhere in a group.
     yield from (base64.b32encode(key.secret[start : start + 25]).lower() for start in range(5))

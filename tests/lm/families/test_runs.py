@@ -57,7 +57,7 @@ def test_only_the_runs_code_trains(created: spikemesh.Run, ticket: str, tmp_path
         assert not folder.exists() and not remembered.exists()
 
     join_elsewhere(ticket, folder, model=tmp_path / "mine.py", data=TEXT).leave()
-    created.set_budget("1B")
+    created.steer(tokens="1B")
     created.pause()
     with join_elsewhere(ticket, folder) as worker:  # The file is remembered.
         wait_until(lambda: getattr(worker.statistics(), "num_own_updates", 0) > 0, worker.statistics)
@@ -111,6 +111,8 @@ def test_the_guide_works(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPat
     Path("my_model.py").write_text(source)
     shutil.copytree(EXAMPLE.parent, "examples/spiking_transformer")
     for words in iter_commands(page, "spikemesh"):
+        if words[0] == "site":  # This needs a release and PyPI.
+            continue
         if words[0] == "join":
             words += ["--bind", LOOPBACK["bind"]]
         if "TICKET" in words:

@@ -49,6 +49,8 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     assert json.loads(run_ok("status", joiner, "--json"))["digest"]
     run_ok("admin", "members", founder)
     run_ok("dashboard", joiner, "--report", root / "report.html")
+    run_ok("init", root / "open", "--from", founder, "--public")
+    run_ok("site", root / "open", "--organizer", "Zoë")
 
     models = [root / "founder.safetensors", root / "joiner.safetensors"]
     run_ok("export", founder, "-o", models[0])

@@ -16,8 +16,8 @@ from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides,
 from spikemesh.run.config.node_config import PERMISSION_OPTIONS, get_changed_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli import site_options
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.commands import site
 from spikemesh.ui.cli.options import (
     BUCKET_HELP,
     COLUMN_HELP,
@@ -112,14 +112,14 @@ def init(
         ),
     ] = None,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
-    organizer: Annotated[str | None, site.ORGANIZER_OPTION] = None,
-    purpose: Annotated[str | None, site.PURPOSE_OPTION] = None,
-    contact: Annotated[str | None, site.CONTACT_OPTION] = None,
-    license: Annotated[str | None, site.LICENSE_OPTION] = None,
-    source_url: Annotated[str | None, site.SOURCE_URL_OPTION] = None,
-    site_path: Annotated[Path | None, site.SITE_OPTION] = None,
-    wheels: Annotated[str | None, site.WHEELS_OPTION] = None,
-    package: Annotated[list[Path] | None, site.PACKAGE_OPTION] = None,
+    organizer: Annotated[str | None, site_options.ORGANIZER_OPTION] = None,
+    purpose: Annotated[str | None, site_options.PURPOSE_OPTION] = None,
+    contact: Annotated[str | None, site_options.CONTACT_OPTION] = None,
+    license: Annotated[str | None, site_options.LICENSE_OPTION] = None,
+    source_url: Annotated[str | None, site_options.SOURCE_URL_OPTION] = None,
+    site_path: Annotated[Path | None, site_options.SITE_OPTION] = None,
+    wheels: Annotated[str | None, site_options.WHEELS_OPTION] = None,
+    package: Annotated[list[Path] | None, site_options.PACKAGE_OPTION] = None,
 ) -> None:
     """Create a new training run.
 
@@ -200,7 +200,7 @@ def init(
         run.require_new()
         site_request = SiteRequest(about=about, path=site_path, wheels=wheels, packages=package or ())
         with usage_errors():
-            draft = prepare_site(run, site_request, site.print_line, earlier if was_public else None)
+            draft = prepare_site(run, site_request, site_options.print_line, earlier if was_public else None)
     else:
         refuse_options(context, [*about, "site_path", "wheels", "package"], "applies only with --public")
     with show_progress() as progress, usage_errors():
@@ -223,7 +223,7 @@ def init(
         _print_private_steps(run, request)
     else:
         path = create_site(run, draft)
-        site.print_gaps(run, draft, path)
+        site_options.print_gaps(run, draft, path)
         _print_public_steps(run, path)
 
 
@@ -276,13 +276,13 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
         command = f"spikemesh admin steer {quote_path(run.path)} --data hf:OWNER/NAME"
         print(f"the run shares no dataset, so EACH VOLUNTEER MUST BRING TEXT. To share one: {command}")
     elif options := list_guest_options(dataset, saved):
-        site.print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
+        site_options.print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
     if saved.eval_data:
-        site.print_line(f"your node will screen guests' updates on {saved.eval_data}")
+        site_options.print_line(f"your node will screen guests' updates on {saved.eval_data}")
     data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"
     print("\nNext:")
     print(f"  1. Start your node, and leave it running: spikemesh join {quote_path(run.path)}{data_option}")
-    site.print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
+    site_options.print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
     print("  3. Post its link. To train on this computer too: spikemesh join LINK")
 
 

@@ -1,53 +1,31 @@
-"""`spikemesh site`: write or change the folder that recruits volunteers. `init --public` has the same options."""
+"""`spikemesh site`: write or change the folder that recruits volunteers."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
 from spikemesh.errors import SpikemeshError, require_extras
 from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli import site_options
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT
-from spikemesh.ui.cli.render.text import escape_name
-from spikemesh.utils.units import quote_path
-
-if TYPE_CHECKING:
-    from spikemesh.ui.site.folder import Draft
-
-
-def _option(name: str, metavar: str, help: str, **kwargs: Any) -> Any:
-    return typer.Option(name, metavar=metavar, help=help, rich_help_panel="The site of a public run", **kwargs)
-
-
-ORGANIZER_OPTION = _option("--organizer", "NAME", "Who organizes the run.")
-PURPOSE_OPTION = _option("--purpose", "TEXT", "What the model is for, in a sentence or two.")
-CONTACT_OPTION = _option("--contact", "ADDRESS", "Your email address, or an HTTPS URL.")
-LICENSE_OPTION = _option("--license", "NAME", "The trained model's license, such as Apache-2.0.")
-SOURCE_URL_OPTION = _option("--source-url", "URL", "Where volunteers can read the code that they would run.")
-SITE_OPTION = _option("--site", "DIR", "New or empty folder for the site. Default: FOLDER-site.", file_okay=False)
-WHEELS_OPTION = _option(
-    "--wheels",
-    "URL|DIR",
-    "The release of spikemesh that volunteers install. Default: the one that you have installed from.",
-)
-PACKAGE_OPTION = _option("--package", "PATH", "Project folder or wheel of your own model family. Can be repeated.")
 
 
 def site(
     folder: Annotated[Path, FOLDER_ARGUMENT],
-    organizer: Annotated[str | None, ORGANIZER_OPTION] = None,
-    purpose: Annotated[str | None, PURPOSE_OPTION] = None,
-    contact: Annotated[str | None, CONTACT_OPTION] = None,
-    license: Annotated[str | None, LICENSE_OPTION] = None,
-    source_url: Annotated[str | None, SOURCE_URL_OPTION] = None,
-    model_url: Annotated[str | None, _option("--model-url", "URL", "Where to download or try the model.")] = None,
+    organizer: Annotated[str | None, site_options.ORGANIZER_OPTION] = None,
+    purpose: Annotated[str | None, site_options.PURPOSE_OPTION] = None,
+    contact: Annotated[str | None, site_options.CONTACT_OPTION] = None,
+    license: Annotated[str | None, site_options.LICENSE_OPTION] = None,
+    source_url: Annotated[str | None, site_options.SOURCE_URL_OPTION] = None,
+    model_url: Annotated[str | None, site_options.MODEL_URL_OPTION] = None,
     sample: Annotated[bool | None, typer.Option(help="Show text from the model. Default: --sample.")] = None,
-    site_path: Annotated[Path | None, SITE_OPTION] = None,
-    wheels: Annotated[str | None, WHEELS_OPTION] = None,
-    package: Annotated[list[Path] | None, PACKAGE_OPTION] = None,
+    site_path: Annotated[Path | None, site_options.SITE_OPTION] = None,
+    wheels: Annotated[str | None, site_options.WHEELS_OPTION] = None,
+    package: Annotated[list[Path] | None, site_options.PACKAGE_OPTION] = None,
 ) -> None:
     """Write a public run's page and installer, for you to upload.
 
@@ -79,10 +57,10 @@ def site(
     }
     request = SiteRequest(about=about, has_sample=sample, path=site_path, wheels=wheels, packages=package or ())
     with usage_errors():
-        draft = prepare_site(run, request, print_line)
+        draft = prepare_site(run, request, site_options.print_line)
     path = create_site(run, draft)
-    print_gaps(run, draft, path)
-    print_line(f"upload this folder to your static host: {path}")
+    site_options.print_gaps(run, draft, path)
+    site_options.print_line(f"upload this folder to your static host: {path}")
 
 
 def _require_organizer(run: RunFolder) -> None:
@@ -92,23 +70,3 @@ def _require_organizer(run: RunFolder) -> None:
     roster = read_records(run.path).roster
     if run.read_node_id() not in roster.sealers and load_admin_key(roster.genesis) is None:
         raise SpikemeshError("only the admin's node or a sealer can write the site, because its ticket leads there.")
-
-
-def print_line(text: str) -> None:
-    print(escape_name(text), flush=True)
-
-
-def print_gaps(run: RunFolder, draft: Draft, path: Path) -> None:
-    """Say what the site lacks for a volunteer to trust it and to join."""
-    from spikemesh.lm.registry import BUILT_IN
-    from spikemesh.ui.site.folder import has_installer
-
-    command = f"spikemesh site {quote_path(run.path)}"
-    if draft.release is None:
-        problem = "keeps its old installer" if has_installer(path) else "has no installer"
-        print_line(f"the site {problem}. Add a release (or `dist`, after `make wheel release`): {command} --wheels URL")
-    if run.read_genesis().architecture not in BUILT_IN and not draft.packages.wheels:
-        print_line(f"volunteers need your model's code. Add it to the installer: {command} --package PATH")
-    about = draft.config.about
-    if not about.organizer or not about.contact:
-        print_line(f"tell volunteers who you are: {command} --organizer NAME --contact EMAIL")
