@@ -115,6 +115,9 @@ nav:
           - design/rival-resets.md
           - design/partitions.md
           - design/pooling.md
+          - design/one-pc.md
+          - design/steering.md
+          - design/continuing.md
           - design/weighting.md
           - design/buffers.md
           - design/wire-format.md

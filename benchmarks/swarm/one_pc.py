@@ -32,6 +32,7 @@ from spikemesh.notices import Code
 from spikemesh.run.admin.credits import KEY_DIGITS
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.divergence import find_divergence
+from spikemesh.swarm.roles.submitter import POLLS_PER_ROUND
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from tests.network.lab import find_missing_requirement
 from tests.network.test_sleeping_sealer import serve_on_loopback
@@ -122,6 +123,7 @@ def go_away(world: Homes, report: Report, name: str, leave: Callable[[], None], 
     before = world.wait_for_credit(guests, 2)
     round_tokens = {guest: (guest.read_statistics().num_own_tokens - old_tokens[guest]) / 2 for guest in guests}
     world.wait_for(world.server, "holds a full batch", lambda stats: stats.pooling.num_queued == len(guests))
+    time.sleep(ROUND_S / POLLS_PER_ROUND)  # A guest deletes its copy after the next receipt.
 
     leave()
     end_s = time.monotonic() + AWAY_ROUNDS * ROUND_S
