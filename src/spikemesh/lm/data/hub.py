@@ -7,7 +7,8 @@ https://huggingface.co/docs/hub/datasets-manual-configuration. Only listing need
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
@@ -21,11 +22,14 @@ from spikemesh.lm.data.http import TEMPORARY_CLIENT_ERRORS, CannotConnect
 from spikemesh.lm.data.listing import DataFile, Hub
 from spikemesh.utils.files.hub import DATASET_PREFIX, REPO_ID
 
-MAX_LISTED_CONFIGS = 12
+MAX_LISTED_NAMES = 12
+
+SHARD = re.compile(r"(?P<split>[\w.]+)-\d{5}-of-\d.*")
+"""The name of a file that `push_to_hub` has written."""
 
 
 class HubFiles(NamedTuple):
-    """The files of one config. `splits` maps their names to splits, or is None if the card does not say."""
+    """The files of one config. `splits` maps their names to splits, or is None if the dataset declares none."""
 
     origin: Hub
     files: list[DataFile]
@@ -46,16 +50,20 @@ class _Config(msgspec.Struct):
     default: bool = False
 
 
-def list_hub_files(location: str, retrier: Retrier) -> HubFiles:
-    """List the files of `hf:OWNER/NAME` or `hf:OWNER/NAME:CONFIG`.
+def list_hub_files(location: str, retrier: Retrier, *, for_scoring: bool = False) -> HubFiles:
+    """List the files of `hf:OWNER/NAME[:CONFIG[:SPLIT]]`. An empty config is the default, and `+` joins splits.
+
+    Args:
+        for_scoring: Whether the text is to be scored, so that the dataset needs no training split.
 
     Raises:
-        DataError: If the dataset or the config does not exist, or if the Hub cannot be reached.
+        DataError: If the dataset, the config or the split does not exist, or if the Hub cannot be reached.
         MissingPackage: If `huggingface_hub` is not installed.
     """
-    repo, _, config_name = location.removeprefix(DATASET_PREFIX).partition(":")
+    repo, _, selection = location.removeprefix(DATASET_PREFIX).partition(":")
+    config_name, _, split_name = selection.partition(":")
     if not REPO_ID.fullmatch(repo):
-        raise DataError(f"expected hf:OWNER/NAME or hf:OWNER/NAME:CONFIG, got {location}")
+        raise DataError(f"expected hf:OWNER/NAME[:CONFIG[:SPLIT]], got {location}")
     origin, card_configs, files = retrier.call(partial(_ask_hub, repo))
     try:
         configs = msgspec.convert(card_configs or [{}], list[_Config])
@@ -63,20 +71,73 @@ def list_hub_files(location: str, retrier: Retrier) -> HubFiles:
         raise DataError(f"cannot read the configs in the card of {repo}: {error}") from error
     config = _choose_config(configs, config_name, repo)
 
+    files_by_split = defaultdict[str, list[DataFile]](list)
     entries = [config.data_files] if isinstance(config.data_files, str) else config.data_files
-    if not entries:
-        data_files = [file for file in _match(files, config.data_dir, ["**"]) if _is_data(file.name)]
-        # A repository that has shards may also have the files that they were made from.
-        shards = _match(files, config.data_dir, ["data/*-[0-9][0-9][0-9][0-9][0-9]-of-[0-9]*"])
-        return HubFiles(origin, shards or data_files, None)
-    splits = dict[str, str]()
     for entry in entries:
         named = _SplitFiles(layout.TRAIN, entry) if isinstance(entry, str) else entry
-        # A dataset with a single split may call it anything.
-        split = layout.TRAIN if len(entries) == 1 else layout.find_split(named.split)
         patterns = [named.path] if isinstance(named.path, str) else named.path
-        splits |= {file.name: split for file in _match(files, config.data_dir, patterns) if split is not None}
+        files_by_split[named.split] += _match(files, config.data_dir, patterns)
+    if not entries:
+        files = _find_data_files(files, config.data_dir, repo)
+        for file in files:
+            path = PurePosixPath(file.name)
+            if path.parent.name == "data" and (shard := SHARD.fullmatch(path.name)):
+                files_by_split[shard["split"]].append(file)
+            elif split_name:
+                files_by_split[layout.find_split(file.name) or layout.TRAIN].append(file)
+            else:
+                return HubFiles(origin, files, None)
+    splits = _assign_splits(files_by_split, split_name, f"hf:{repo}:{config_name}", for_scoring=for_scoring)
     return HubFiles(origin, [file for file in files if file.name in splits], splits)
+
+
+def _find_data_files(files: Sequence[DataFile], folder: str, repo: str) -> list[DataFile]:
+    """Return the files that hold the data, for a card that does not name them."""
+    candidates = [file for file in _match(files, folder, ["**"]) if _may_be_data(file.name)]
+    if not candidates:
+        hint = "If a script downloads its data, pass the URLs in that script (--data). spikemesh runs no scripts."
+        raise DataError(f"{repo} has no data files.", hint=hint)
+    # A repository that has shards may also have the files that they were made from.
+    shards = _match(candidates, folder, ["data/*-[0-9][0-9][0-9][0-9][0-9]-of-[0-9]*"])
+    with_known_suffix = [file for file in candidates if layout.get_suffix(file.name) in layout.DATA_SUFFIXES]
+    # Other files are recognized by their content, or else the reader says what is wrong with them.
+    return shards or with_known_suffix or candidates
+
+
+def _assign_splits(
+    files_by_split: Mapping[str, list[DataFile]], choice: str, config_location: str, *, for_scoring: bool
+) -> dict[str, str]:
+    """Map the name of each file that is used to one of `layout.SPLITS`. The user's `choice` becomes `TRAIN`."""
+    purposes = {name: layout.find_split_word(name) for name in files_by_split}
+    held_out = {name: purpose for name, purpose in purposes.items() if purpose and purpose != layout.TRAIN}
+    hint = f"Write {config_location}:SPLIT, with a split such as: {', '.join(list(purposes)[:MAX_LISTED_NAMES])}."
+    if choice:
+        chosen = choice.split("+")
+    elif for_scoring and held_out:
+        chosen = []
+    elif layout.TRAIN in purposes:
+        chosen = [layout.TRAIN]
+    else:
+        for_training = [name for name in purposes if purposes[name] == layout.TRAIN]
+        not_held_out = [name for name in purposes if name not in held_out]
+        chosen = for_training or not_held_out or list(purposes)
+        if len(chosen) > 1:
+            raise DataError("the dataset has several splits, and none is named 'train'.", hint=hint)
+
+    splits = dict[str, str]()
+    for name in chosen:
+        if name not in files_by_split:
+            raise DataError(f"the dataset has no split {name!r}.", hint=hint)
+        if not files_by_split[name]:
+            raise DataError(f"no file matches the paths that the dataset's card gives for the split {name!r}")
+        splits |= {file.name: layout.TRAIN for file in files_by_split[name]}
+    if for_scoring and choice:
+        return splits
+    # These come last, so that a file that is in two splits is not trained on.
+    for name, purpose in held_out.items():
+        if name not in chosen:
+            splits |= {file.name: purpose for file in files_by_split[name]}
+    return splits
 
 
 def _ask_hub(repo: str) -> tuple[Hub, Any, list[DataFile]]:
@@ -106,8 +167,8 @@ def _choose_config(configs: Sequence[_Config], name: str, repo: str) -> _Config:
         if config.config_name == name or (is_default and not name):
             return config
     problem = f"{repo} has no config {name!r}." if name else f"{repo} has several configs."
-    names = ", ".join(config.config_name for config in configs[:MAX_LISTED_CONFIGS])
-    raise DataError(problem, hint=f"Write hf:{repo}:CONFIG, with a config such as: {names}.")
+    names = ", ".join(config.config_name for config in configs[:MAX_LISTED_NAMES])
+    raise DataError(problem, hint=f"Write hf:{repo}:CONFIG[:SPLIT], with a config such as: {names}.")
 
 
 def _match(files: Sequence[DataFile], folder: str, patterns: Sequence[str]) -> list[DataFile]:
@@ -122,5 +183,6 @@ def _match(files: Sequence[DataFile], folder: str, patterns: Sequence[str]) -> l
     return [file for file in visible if any(expression.match(file.name) for expression in expressions)]
 
 
-def _is_data(name: str) -> bool:
-    return layout.get_suffix(name) in layout.DATA_SUFFIXES and not layout.GENERATED.fullmatch(PurePosixPath(name).name)
+def _may_be_data(name: str) -> bool:
+    path = PurePosixPath(name)
+    return not (path.suffix == ".py" or layout.is_description(name) or layout.GENERATED.fullmatch(path.name))

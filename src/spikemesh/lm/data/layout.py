@@ -45,9 +45,15 @@ def find_split(name: str) -> str | None:
     """Return the split that a relative path names. The outermost folder that names one decides."""
     path = PurePosixPath(name.lower())
     for part in path.parts if get_suffix(name) in DATA_SUFFIXES else path.parent.parts:
-        if splits := [SPLITS_BY_WORD[word] for word in re.findall("[a-z]+", part) if word in SPLITS_BY_WORD]:
-            return splits[-1]
+        if split := find_split_word(part):
+            return split
     return None
+
+
+def find_split_word(name: str) -> str | None:
+    """Return the split that a word of `name` stands for. The last such word decides."""
+    splits = [SPLITS_BY_WORD[word] for word in re.findall("[a-z]+", name.lower()) if word in SPLITS_BY_WORD]
+    return splits[-1] if splits else None
 
 
 def find_splits(sizes: Mapping[str, int]) -> dict[str, str]:

@@ -29,8 +29,8 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
     """List and pin the files of a dataset, and find its training and validation splits.
 
     Args:
-        location: A local path, `hf:OWNER/NAME[:CONFIG]`, or URLs and patterns of them, separated by whitespace. None
-            stands for the source code of Python's standard library.
+        location: A local path, `hf:OWNER/NAME[:CONFIG[:SPLIT]]`, or URLs and patterns of them, separated by
+            whitespace. None stands for the source code of Python's standard library.
         column: The column of a table that holds the text.
         for_scoring: If the dataset has splits, list its test split, or else its validation split, as `Listing.train`.
 
@@ -48,7 +48,8 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
         patterns = re.split(r"\s+(?=\w+://)", str(location).strip())  # The key of an S3 object may contain spaces.
         files = pin_urls(patterns, Retrier.for_waiting_user())
     elif is_hub_dataset(location):
-        origin, files, splits = list_hub_files(format_location(location), Retrier.for_waiting_user())
+        retrier = Retrier.for_waiting_user()
+        origin, files, splits = list_hub_files(format_location(location), retrier, for_scoring=for_scoring)
     else:
         origin, files = list_local_files(Path(location).absolute(), skipped)
 
