@@ -138,7 +138,7 @@ def describe_corpus(corpus: Corpus) -> Notice:
     if listing.validation:
         lines.append("       The held-out text is the dataset's validation split.")
     if skipped:
-        lines.append(f"       files skipped: {len(corpus.skipped)}, such as")
+        lines.append(f"       skipped all or part of {format_count(len(corpus.skipped), 'file')}, such as")
     lines += [f"       {', '.join(names)}: {reason}" for reason, names in skipped.items()]
     hint = ""
     if corpus.num_dataset_bytes < SMALL_DATASET_BYTES:

@@ -78,7 +78,7 @@ def test_odd_names_links_and_compressed_files_are_read(tmp_path: Path) -> None:
         ("x.jsonl", b'{"words": 1}\n', "no text in the column 'text'"),
         ("x.jsonl", b"[1]\n", "must be an object"),
         ("x.jsonl", b"[" * 100_000, "not JSON"),
-        ("x.jsonl", b'{"text": "ok"}\n{oops\n{oops\n', "x.jsonl: a line is not JSON"),
+        ("x.jsonl", b'{"text": "ok"}\n{oops\n{oops\n', "x.jsonl: line 2: not JSON"),
     ],
     ids=lambda value: str(value)[:12],
 )

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, formats, listing, reader
+from spikemesh.lm.data import Corpus, formats, listing, reader, tables
 from spikemesh.lm.data.files import RangeFile, Retrier
 from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
 from tests.support.datasets import (
@@ -30,7 +30,7 @@ from tests.support.datasets import (
 ROWS = make_rows(range(3000))
 
 
-def read_range(data: bytes, name: str, offsets: range) -> list[formats.Row]:
+def read_range(data: bytes, name: str, offsets: range) -> list[tables.Row]:
     file = RangeFile(lambda offset, num_bytes: data[offset : offset + num_bytes], len(data))
     return list(formats.iter_rows(file, name, offsets, "text"))
 
@@ -84,7 +84,7 @@ def test_damage_anywhere_raises_only_data_errors(name: str) -> None:
 
 @pytest.mark.usefixtures("small_pieces", "nothing_held_out")
 def test_bad_rows_and_files_cost_only_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(formats, "MAX_ROW_BYTES", 9000)
+    monkeypatch.setattr(tables, "MAX_ROW_BYTES", 9000)
     bad_lines = [b'{"text": "cut\n', b'{"body": "x"}\n', b"[" * 5000 + b"\n", b"\xff\n", b"x" * 30_000 + b"\n"]
     files = {
         "a.jsonl": b"".join(to_json_lines(ROWS[200 * n : 200 * n + 200]) + line for n, line in enumerate(bad_lines)),

@@ -3,7 +3,7 @@
 A file consists of *segments*, which are the smallest parts that can be read alone. A range of bytes owns the segments
 that start in it, as an input split does in Hadoop. Ranges that partition a file thus yield each document once.
 
-    plain text        about 1 MB, up to the end of a line. Each segment is a document.
+    plain text        about 1 MB, up to a separator or the end of a line. Without separators, it is one document.
     JSON Lines        a line
     Parquet           a row group, or a part of a very large one
     all other files   the whole file, or a part of a very large one
@@ -16,10 +16,10 @@ from __future__ import annotations
 import codecs
 import gzip
 import io
-import json
 import math
 import os
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.util import find_spec
 from itertools import chain, islice
 from typing import IO, Any, cast
@@ -28,14 +28,20 @@ from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
 from spikemesh.lm.data.files import RangeFile, Stopped
 from spikemesh.lm.data.layout import get_suffix
-from spikemesh.lm.data.tables import JSON_SUFFIXES, Conversation, check_table_format, decode_json, read_row
+from spikemesh.lm.data.tables import (
+    Row,
+    check_table_format,
+    has_json_lines,
+    is_json,
+    iter_batch_rows,
+    iter_json_lines,
+    iter_json_values,
+)
 from spikemesh.utils.files.text import find_bom_encoding
 
-Row = bytes | Conversation | DataError
-"""The text of a document, or the reason why a row has none."""
-
 GZIP_MAGIC = b"\x1f\x8b"
-ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
+ZSTD_SKIPPABLE_MAGICS = tuple(bytes([first]) + b"\x2a\x4d\x18" for first in range(0x50, 0x60))  # As from pzstd.
+ZSTD_MAGICS = (b"\x28\xb5\x2f\xfd", *ZSTD_SKIPPABLE_MAGICS)
 PARQUET_MAGIC = b"PAR1"
 ARROW_STREAM_MAGIC = b"\xff\xff\xff\xff"
 """The leading bytes that identify each format, regardless of the file name."""
@@ -44,15 +50,21 @@ PYARROW_SUFFIXES = (".parquet", ".arrow", ".zst", ".zstd")
 
 TEXT_SEGMENT_BYTES = 1 << 20
 MAX_LINE_REST_BYTES = 16 << 10
-"""A segment of plain text is extended by at most this much to reach the end of a line."""
+"""A segment of plain text is extended by at most this much to reach a separator or the end of a line."""
+
+SEPARATOR = re.compile(
+    rb"""<\|endoftext\|> (?:
+        [ \t\r]* (?:\n|\Z)         # at the end of a line,
+        | (?<=^<\|endoftext\|>)    # at its start,
+        | (?=[\w\x80-\xff])        # or directly before a word
+    )""",
+    re.MULTILINE | re.VERBOSE,
+)
+"""Ends a document in plain text. Source code and prose that only mention the marker stay whole."""
 
 MAX_SEGMENT_BYTES = 64 << 20
 MAX_DECODED_SEGMENT_BYTES = 256 << 20
 """A segment is cut if it is larger than the first of these, or is known to decode to more than the second."""
-
-MAX_ROW_BYTES = 32 << 20
-MAX_JSON_BYTES = 256 << 20
-"""The limit for a file with a single JSON array, which is parsed in memory."""
 
 READ_BYTES = 1 << 20
 LARGE_READ_BYTES = 4 << 20
@@ -64,7 +76,7 @@ def iter_rows(file: RangeFile, name: str, offsets: range, column: str) -> Iterat
     """Yield the documents of the segments that start at `offsets`.
 
     Args:
-        name: The file's name. Its extension tells JSON from plain text. Other formats are recognized by their content.
+        name: The file's name. Its extension helps to tell JSON from plain text. Otherwise the content decides.
         column: The column of a table that holds the text.
 
     Raises:
@@ -77,20 +89,34 @@ def iter_rows(file: RangeFile, name: str, offsets: range, column: str) -> Iterat
     try:
         if head.startswith(PARQUET_MAGIC):
             yield from _iter_parquet(file, offsets, column)
-        elif head.startswith((GZIP_MAGIC, ZSTD_MAGIC, ARROW_STREAM_MAGIC)) or find_bom_encoding(head):
+        elif head.startswith((GZIP_MAGIC, *ZSTD_MAGICS, ARROW_STREAM_MAGIC)) or find_bom_encoding(head):
             yield from _iter_from_start(file, head, suffix, offsets, column)
         else:
             check_text(head)
-            if suffix not in JSON_SUFFIXES:
+            if not is_json(suffix, head):
                 yield from _iter_plain_text(file, offsets)
-            elif suffix != ".json" or _has_json_lines(head):
-                yield from _iter_json_lines(_iter_lines_at(file, offsets), column)
-            elif 0 in offsets:
-                yield from _iter_json_array(io.BufferedReader(file, READ_BYTES), column)
+            elif has_json_lines(suffix, head):
+                yield from _iter_json_lines_at(file, offsets, column)
+            else:
+                yield from _iter_from_start(file, head, suffix, offsets, column)
     except (SpikemeshError, Stopped):
         raise
     except Exception as error:  # A damaged file can make pyarrow raise almost any of the built-in exceptions.
-        raise DataError(f"damaged ({error}); download or copy it again") from error
+        raise _explain_failure(error, file) from error
+
+
+def _explain_failure(error: Exception, file: RangeFile) -> DataError:
+    """Translate the error of a library that has decoded `file`. Not every such error means damage."""
+    if "Frame requires too much memory" in str(error):  # pyarrow passes on only the text of zstd's errors.
+        return DataError(
+            "compressed with `zstd --long`, so each worker would need up to 2 GiB of memory to decode it, and the "
+            "limit is 128 MiB; compress it again with `zstd -dc --long=31 OLD | zstd -o NEW`"
+        )
+    if isinstance(error, UnicodeDecodeError):
+        return DataError(f"not {error.encoding.upper()} before byte {file.tell()}; convert it to UTF-8 with `iconv`")
+    if isinstance(error, RecursionError):
+        return DataError(f"a row before byte {file.tell()} is nested too deeply")
+    return DataError(f"damaged before byte {file.tell()} ({error}); download or copy it again")
 
 
 def find_segments(offsets: range, extent: range, num_segments: int) -> range:
@@ -114,88 +140,51 @@ def _iter_plain_text(file: RangeFile, offsets: range) -> Iterator[Row]:
     first = math.ceil(offsets.start / TEXT_SEGMENT_BYTES) * TEXT_SEGMENT_BYTES
     for offset in range(first, offsets.stop, TEXT_SEGMENT_BYTES):
         data = file.read_at(offset, TEXT_SEGMENT_BYTES + MAX_LINE_REST_BYTES)
-        start = _find_line_end(data, 0) if offset else 0
-        yield _check_passage(data[start : _find_line_end(data, TEXT_SEGMENT_BYTES)])
+        start = _find_segment_end(data, 0) if offset else 0
+        yield from _split_documents(data[start : _find_segment_end(data, TEXT_SEGMENT_BYTES)])
 
 
-def _find_line_end(data: bytes, offset: int) -> int:
-    """Return the offset after the next newline, or `offset` itself if that is too far away."""
-    return max(offset, data.find(b"\n", offset, offset + MAX_LINE_REST_BYTES) + 1)
+def _iter_streamed_text(stream: IO[bytes]) -> Iterator[Row]:
+    rest = b""
+    while data := rest + stream.read(TEXT_SEGMENT_BYTES + MAX_LINE_REST_BYTES - len(rest)):
+        end = _find_segment_end(data, TEXT_SEGMENT_BYTES)
+        yield from _split_documents(data[:end])
+        rest = data[end:]
 
 
-def _check_passage(text: bytes) -> Row:
+def _find_segment_end(data: bytes, offset: int) -> int:
+    """Return the offset after the next separator or else newline, or `offset` itself if both are too far away."""
+    # The segments on both sides look at exactly these bytes, so they agree.
+    rest = data[offset : offset + MAX_LINE_REST_BYTES]
+    if separator := SEPARATOR.search(rest):
+        return offset + separator.end()
+    return offset + rest.find(b"\n") + 1
+
+
+def _split_documents(text: bytes) -> Sequence[Row]:
+    """Return the documents in a segment of plain text, or the reason why it is not text."""
     middle = len(text) // 2
     try:
         check_text(text[:SAMPLE_BYTES])
         if len(text) > SAMPLE_BYTES:
             check_text(text[middle : middle + SAMPLE_BYTES])
     except DataError as error:
-        return error
-    return text
+        return [error]
+    documents = SEPARATOR.split(text)
+    if len(documents) == 1:
+        return documents
+    return [document for document in documents if document.strip()]
 
 
-def _iter_lines_at(file: RangeFile, offsets: range) -> Iterator[bytes | None]:
-    """Yield the lines that start at `offsets`."""
+def _iter_json_lines_at(file: RangeFile, offsets: range, column: str) -> Iterator[Row]:
+    """Yield the rows of the lines that start at `offsets`."""
     stream = io.BufferedReader(file, READ_BYTES)
     stream.seek(max(0, offsets.start - 1))
     is_at_line_start = offsets.start == 0
     while not is_at_line_start and stream.tell() < offsets.stop:  # Skip the end of a line that has started earlier.
         rest = stream.readline(READ_BYTES)
         is_at_line_start = rest.endswith(b"\n") or not rest
-    lines = _iter_lines(stream)
-    while stream.tell() < offsets.stop and stream.peek(1):
-        yield next(lines)
-
-
-def _iter_lines(stream: IO[bytes]) -> Iterator[bytes | None]:
-    """Yield the lines, with None in place of each that is too long."""
-    while line := stream.readline(MAX_ROW_BYTES):
-        if len(line) < MAX_ROW_BYTES:
-            yield line
-            continue
-        while line and not line.endswith(b"\n"):
-            line = stream.readline(READ_BYTES)
-        yield None
-
-
-def _has_json_lines(head: bytes) -> bool:
-    """Return whether a `.json` file holds JSON Lines, as many do, and not an array or one indented object."""
-    first_line, newline, _ = head.partition(b"\n")
-    return head.startswith(b"{") and (not newline or first_line.rstrip().endswith(b"}"))
-
-
-def _iter_json_lines(lines: Iterable[bytes | None], column: str) -> Iterator[Row]:
-    for line in lines:
-        if line is None:
-            yield DataError(f"a line is longer than {MAX_ROW_BYTES >> 20} MiB")
-        elif line.strip():
-            try:
-                yield _read_text(json.loads(line), column)
-            except (ValueError, RecursionError):
-                yield DataError("a line is not JSON in UTF-8. Each line must be one JSON object.")
-
-
-def _iter_json_array(stream: IO[bytes], column: str) -> Iterator[Row]:
-    data = bytearray()
-    while block := stream.read(READ_BYTES):
-        data += block
-        if len(data) > MAX_JSON_BYTES:
-            raise DataError(f"a JSON array may have at most {MAX_JSON_BYTES >> 20} MiB. Convert it to JSON Lines.")
-    try:
-        value = json.loads(data)
-    except (ValueError, RecursionError) as error:
-        raise DataError(f"not JSON ({error}). To use it as plain text, rename it to .txt.") from error
-    for row in value if isinstance(value, list) else [value]:
-        yield _read_text(row, column)
-
-
-def _read_text(row: object, column: str) -> Row:
-    try:
-        return read_row(row, column)
-    except DataError as error:
-        return error
-    except RecursionError:
-        return DataError("a row is nested too deeply")
+    yield from iter_json_lines(stream, column, stream.tell(), offsets.stop)
 
 
 def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, column: str) -> Iterator[Row]:
@@ -215,22 +204,21 @@ def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, 
 def _iter_stream(source: IO[bytes], head: bytes, suffix: str, column: str) -> Iterator[Row]:
     if head.startswith(ARROW_STREAM_MAGIC):
         batches = _import_pyarrow("an Arrow file").ipc.open_stream(source)
-        yield from _iter_batch_rows(batches, column)
+        yield from iter_batch_rows(batches, column)
         return
     if head.startswith(GZIP_MAGIC):
         source = cast(IO[bytes], gzip.GzipFile(fileobj=source))
-    elif head.startswith(ZSTD_MAGIC):
+    elif head.startswith(ZSTD_MAGICS):
         source = _import_pyarrow("a .zst file").input_stream(source, compression="zstd")
     stream = io.BufferedReader(_Utf8Stream(source), SAMPLE_BYTES)
     head = stream.peek()
     check_text(head)
-    if suffix not in JSON_SUFFIXES:
-        while text := stream.read(TEXT_SEGMENT_BYTES):
-            yield _check_passage(text + stream.readline(MAX_LINE_REST_BYTES))
-    elif suffix != ".json" or _has_json_lines(head):
-        yield from _iter_json_lines(_iter_lines(stream), column)
+    if not is_json(suffix, head):
+        yield from _iter_streamed_text(stream)
+    elif has_json_lines(suffix, head):
+        yield from iter_json_lines(stream, column)
     else:
-        yield from _iter_json_array(stream, column)
+        yield from iter_json_values(stream, column)
 
 
 class _Utf8Stream(io.RawIOBase):
@@ -279,20 +267,7 @@ def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]
             batches = table.iter_batches(BATCH_ROWS, row_groups=[number], columns=columns, use_threads=False)
             first_row = group.num_rows * segments.start // num_segments
             end_row = group.num_rows * segments.stop // num_segments
-            yield from islice(_iter_batch_rows(batches, column), first_row, end_row)
-
-
-def _iter_batch_rows(batches: Iterable[Any], column: str) -> Iterator[Row]:
-    for batch in batches:
-        # pyarrow trusts the offsets in an Arrow file. Forged ones would make this process's memory a document.
-        batch.validate(full=True)
-        if column not in batch.schema.names:
-            for row in batch[:1].to_pylist():
-                read_row(row, column)  # This raises an error that suggests one of the other columns.
-            continue
-        values = batch.column(column)
-        for value in values.to_pylist():
-            yield _read_text({column: decode_json(value, values.type)}, column)
+            yield from islice(iter_batch_rows(batches, column), first_row, end_row)
 
 
 def check_packages(names: Iterable[str]) -> None:

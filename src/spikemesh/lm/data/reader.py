@@ -6,6 +6,7 @@ trained on while another is held out.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,6 +23,7 @@ from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
 from spikemesh.lm.data.tables import Conversation
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.utils.units import format_count
 
 MAX_UNSPLIT_BYTES = 64 << 10
 MIN_UNSPLIT_DOCUMENTS = 200
@@ -62,11 +64,13 @@ class Skipped:
 
     Attributes:
         num_rows: The number of skipped rows.
+        num_rows_by_file: The same, by the name of the file.
         files: The reason for each file that was skipped, entirely or from some point on.
         examples: The first few problems, by the name of the file.
     """
 
     num_rows: int = 0
+    num_rows_by_file: Counter[str] = field(default_factory=Counter)
     files: dict[str, str] = field(default_factory=dict)
     examples: dict[str, DataError] = field(default_factory=dict)
 
@@ -84,7 +88,10 @@ class Skipped:
 
     def describe(self) -> dict[str, str]:
         """Return the reason for each skipped file, and for some of those in which only rows were skipped."""
-        reasons = {name: f"in part: {error.problem}" for name, error in self.examples.items()}
+        reasons = {
+            name: f"only {format_count(self.num_rows_by_file[name], 'row')} ({error.problem})"
+            for name, error in self.examples.items()
+        }
         return reasons | self.files
 
     def explain(self, problem: str) -> DataError:
@@ -243,6 +250,7 @@ class PieceReader:
                         row = self._chat_template(row.messages) if self._chat_template else row.plain_text
                     if isinstance(row, DataError):
                         self.skipped.num_rows += 1
+                        self.skipped.num_rows_by_file[file.name] += 1
                         self.skipped.add_example(file.name, row)
                     text = row if isinstance(row, bytes) else b""
                     num_rows += 1

@@ -1,4 +1,4 @@
-"""Take the text from a row of a table, which `formats` has decoded from JSON, Parquet or Arrow.
+"""Take the text from the rows of a table, which is in JSON or in the batches that pyarrow has decoded.
 
 A column may hold strings, lists of strings or chat turns. A null value gives an empty text. A `DataError` from here has
 only the reason, and the caller adds the file name.
@@ -6,9 +6,13 @@ only the reason, and the caller adds the file name.
 
 from __future__ import annotations
 
+import io
 import json
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import IO, Any, NamedTuple
 
 from spikemesh.errors import DataError
 from spikemesh.lm.tokenizer.protocol import Messages
@@ -16,6 +20,16 @@ from spikemesh.lm.tokenizer.protocol import Messages
 FEATHER_MAGIC = b"ARROW1\0\0"
 
 MAX_LISTED_COLUMNS = 8
+
+MAX_ROW_BYTES = 32 << 20
+MAX_ROW_VALUES = 1_000_000
+"""The limits for a row of JSON. A parsed value such as `{}` takes over 20 times its size, so bytes do not suffice."""
+REASON_TOO_LARGE = f"larger than {MAX_ROW_BYTES >> 20} MiB or {MAX_ROW_VALUES:,} values"
+
+JSON_BLOCK_BYTES = 64 << 10
+JSON_START = re.compile(rb'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
+"""The start of an object or of an array of objects, up to the first value."""
+JSON_ROW_START = re.compile(r"[^\s,]")
 
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
@@ -30,12 +44,19 @@ class Conversation(NamedTuple):
     plain_text: bytes
 
 
-def read_row(row: object, column: str) -> bytes | Conversation:
-    """Return the text in `column` of a row, or raise `DataError`. A row that is a string or a list is used whole."""
+Row = bytes | Conversation | DataError
+"""The text of a document, or the reason why a row has none."""
+
+
+def _read_row(row: object, column: str) -> Row:
+    """Return the text in `column` of a row. A row that is a string or a list is used whole."""
     value = row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row
-    text = _to_text(value)
-    if text is None:
-        raise _explain_missing_text(row, column)
+    try:
+        text = _to_text(value)
+        if text is None:
+            return _explain_missing_text(row, column)
+    except RecursionError:
+        return DataError("a row is nested too deeply")
     data = text.encode(errors="replace")
     messages = list(map(_to_message, value)) if isinstance(value, list) else []
     return Conversation(messages, data) if data and messages and all(messages) else data
@@ -77,6 +98,8 @@ def _explain_missing_text(row: object, column: str) -> DataError:
     problem = f"a row has no text in the column {column!r}"
     if not isinstance(row, Mapping):
         return DataError(f"{problem}. Each row must be an object with a text field.")
+    if isinstance(row.get(column), bytes):
+        return DataError(f"{problem}, but bytes that are not text in UTF-8.", hint="Select another column (--column).")
     names = ", ".join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))
     problem = f"{problem} (its columns are {names})."
     lengths = {name: len(text) for name, value in row.items() if (text := _to_text(value))}
@@ -106,11 +129,129 @@ def check_table_format(suffix: str, head: bytes) -> None:
         )
 
 
-def decode_json(value: Any, data_type: Any) -> object:
-    """Parse the values that have Arrow's JSON type. `datasets` uses it for chat turns whose layout varies."""
+def is_json(suffix: str, head: bytes) -> bool:
+    """Tell JSON from plain text by a file's extension, or else by its first bytes."""
+    if suffix in JSON_SUFFIXES:
+        return True
+    if suffix == ".txt" or not JSON_START.match(head):
+        return False
+    first_line, newline, rest = head.lstrip().partition(b"\n")
+    if not newline:  # The first row may be longer than `head`.
+        return True
+    try:
+        json.loads(first_line)
+    except (ValueError, RecursionError):
+        return False
+    return rest.lstrip()[:1] in (b"{", b"")
+
+
+def has_json_lines(suffix: str, head: bytes) -> bool:
+    """Return whether a JSON file has a row in each line, and not an array or indented objects. Names often mislead."""
+    first_line, newline, _ = head.lstrip().partition(b"\n")
+    first_line = first_line.rstrip()
+    if suffix in (".jsonl", ".ndjson"):
+        return first_line not in (b"{", b"[")
+    return first_line.startswith(b"{") and (not newline or first_line.endswith(b"}"))
+
+
+def iter_json_lines(stream: IO[bytes], column: str, start: int = 0, stop: int = sys.maxsize) -> Iterator[Row]:
+    """Yield the rows of the lines that begin before the offset `stop`. `stream` is at the offset `start`."""
+    offset = start
+    number = 0
+    while offset < stop and (line := stream.readline(MAX_ROW_BYTES)):
+        number += 1
+        if not line.isspace():
+            row = _read_json_line(line, column)
+            # Only a reader that has started at the top knows the number of a line.
+            yield _add_place(row, f"the line at byte {offset}" if start else f"line {number}")
+        offset += len(line)
+        while line and not line.endswith(b"\n"):  # Skip the rest of a line that is too long.
+            line = stream.readline(JSON_BLOCK_BYTES)
+            offset += len(line)
+
+
+def _read_json_line(line: bytes, column: str) -> Row:
+    try:
+        if len(line) >= MAX_ROW_BYTES:
+            return DataError(REASON_TOO_LARGE)
+        text = line.decode("utf-8-sig")
+        if _has_too_many_values(text):
+            return DataError(REASON_TOO_LARGE)
+        return _read_row(json.loads(text), column)
+    except UnicodeDecodeError:
+        return DataError("not UTF-8; convert the file with `iconv`")
+    except (ValueError, RecursionError):
+        return DataError("not JSON, or cut short. Each line must be one JSON object.")
+
+
+def iter_json_values(stream: IO[bytes], column: str) -> Iterator[Row]:
+    """Yield the rows of a JSON array, or of objects that follow each other. Only one is parsed at a time."""
+    source = io.TextIOWrapper(stream, "utf-8")
+    decoder = json.JSONDecoder()
+    text = source.read(JSON_BLOCK_BYTES).lstrip()
+    is_array = text.startswith("[")
+    position = 1 if is_array else 0
+    number = 1
+    while True:
+        row_start = JSON_ROW_START.search(text, position)
+        position = row_start.start() if row_start else len(text)
+        if is_array and text.startswith("]", position):
+            break
+        try:
+            row, position = decoder.raw_decode(text, position)
+        except json.JSONDecodeError as error:
+            reason = error.msg.removesuffix(" at").removesuffix(" starting")
+        else:
+            yield _add_place(_read_row(row, column), f"row {number}")
+            number += 1
+            continue
+
+        # The row may only be incomplete so far. Doubling its text keeps the time for all attempts linear.
+        text = text[position:]
+        position = 0
+        more = source.read(max(JSON_BLOCK_BYTES, min(len(text), MAX_ROW_BYTES - len(text))))
+        if not more and not text and not is_array:
+            return
+        if not more:
+            raise DataError(f"row {number}: not JSON, or cut short ({reason}). If it is plain text, rename it to .txt.")
+        text += more
+        if len(text) > MAX_ROW_BYTES or _has_too_many_values(text):
+            raise DataError(f"row {number}: not JSON ({reason}), or {REASON_TOO_LARGE}")
+    if text[position + 1 :].strip() or source.read(JSON_BLOCK_BYTES).strip():
+        raise DataError("it continues after its JSON array. If each line is a row, rename it to .jsonl.")
+
+
+def _has_too_many_values(text: str) -> bool:
+    """Bound the values in JSON without parsing it. Each follows one of four marks, which also count within strings."""
+    return len(text) > MAX_ROW_VALUES and sum(map(text.count, "[{:,")) > MAX_ROW_VALUES
+
+
+def _add_place(row: Row, place: str) -> Row:
+    return DataError(f"{place}: {row.problem}", hint=row.hint) if isinstance(row, DataError) else row
+
+
+def iter_batch_rows(batches: Iterable[Any], column: str) -> Iterator[Row]:
+    """Yield the rows of pyarrow's record batches. Raise `DataError` if they lack the column."""
+    for batch in batches:
+        # pyarrow trusts the offsets in an Arrow file. Forged ones would make this process's memory a document.
+        batch.validate(full=True)
+        if column in batch.schema.names:
+            values = batch.column(column)
+            for value in values.to_pylist():
+                yield _read_row({column: _decode_value(value, values.type)}, column)
+        elif batch.num_rows:
+            rows = batch[:1].to_struct_array()
+            raise _explain_missing_text(_decode_value(rows[0].as_py(), rows.type), column)
+
+
+def _decode_value(value: Any, data_type: Any) -> object:
+    """Decode strings that are typed as bytes, and Arrow's JSON type, which `datasets` uses for varying chat turns."""
     if isinstance(value, list) and hasattr(data_type, "value_type"):
-        return [decode_json(item, data_type.value_type) for item in value]
+        return [_decode_value(item, data_type.value_type) for item in value]
     if isinstance(value, dict) and data_type.num_fields:
-        return {field.name: decode_json(value[field.name], field.type) for field in data_type}
-    is_json = isinstance(value, str) and getattr(data_type, "extension_name", None) == "arrow.json"
-    return json.loads(value) if is_json else value
+        return {field.name: _decode_value(value[field.name], field.type) for field in data_type}
+    if isinstance(value, bytes) and b"\0" not in value:  # Packed numbers can be valid UTF-8, but have zeros.
+        with suppress(UnicodeDecodeError):
+            return value.decode()
+    has_json_type = isinstance(value, str) and getattr(data_type, "extension_name", None) == "arrow.json"
+    return json.loads(value) if has_json_type else value
