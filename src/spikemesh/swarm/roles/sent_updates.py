@@ -30,7 +30,6 @@ class SentUpdates:
         on_outcome: Is called with an update's sequence number, its sealer, and why it was not used or else None.
 
     Attributes:
-        num_submitted: The number of updates that training has handed over.
         num_unused: How many of them do not count.
         num_unused_in_a_row: How many were not used since the last one that was.
         last_reason: Why the last unused update was not used.
@@ -40,7 +39,6 @@ class SentUpdates:
         self._on_outcome = on_outcome
         self._uncredited: dict[int, _Sent] = {}  # By sequence number, oldest first.
         self._num_credited = 0
-        self.num_submitted = 0
         self.num_unused = 0
         self.num_unused_in_a_row = 0
         self.last_reason: Rejection | None = None
@@ -48,7 +46,11 @@ class SentUpdates:
     @property
     def is_waiting(self) -> bool:
         """Whether the outcome of a delivered update is still unknown."""
-        return not all(sent.is_unused for sent in self._uncredited.values())
+        return bool(self.list_pending())
+
+    def list_pending(self) -> list[int]:
+        """Return the sequence numbers of the delivered updates whose outcome is still unknown."""
+        return [seq for seq, sent in self._uncredited.items() if not sent.is_unused]
 
     def add(self, seq: int, sealer: bytes, deadline_s: float) -> None:
         """Note that `sealer` has an update, which is lost if it has no outcome by the deadline."""
