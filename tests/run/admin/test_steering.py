@@ -66,6 +66,18 @@ def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: 
     assert advice == (notice and (notice.fields["to_tokens"], notice.fields["learning_rate"]))
 
 
+@pytest.mark.parametrize("has_new_dataset", [False, True])
+def test_advice_names_a_new_dataset_as_a_harmless_cause(has_new_dataset: bool) -> None:
+    curve = [
+        ValidationPoint(num_tokens=100 * number, bits_per_byte=loss, digest="", signer="")
+        for number, loss in enumerate([1.3, 1.8, 2.1], 1)
+    ]
+    changes = [SettingsChange(number=1, num_tokens=100, text="", has_new_dataset=has_new_dataset)]
+    fields = {"learning_rate": 0.3, "num_tokens": 300, "num_banned_tokens": 0}
+    notice = find_divergence(SimpleNamespace(validation_curve=curve, changes=changes, **fields))
+    assert ("new dataset" in notice.text) == ("training loss" in notice.hint) == has_new_dataset
+
+
 @pytest.mark.parametrize(("reason", "is_advised"), [("low reputation", True), ("scaled down", True), ("copy", False)])
 def test_advice_if_screening_has_prevented_the_spike(reason: str, is_advised: bool) -> None:
     stats = SimpleNamespace(

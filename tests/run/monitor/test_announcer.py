@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.announcer import POLLS_PER_PROGRESS_UPDATE, Announcer, describe_progress
 from spikemesh.run.monitor.relay import PERIOD_S, RelayMonitor
-from spikemesh.run.monitor.statistics import WorkerStatistics
+from spikemesh.run.monitor.statistics import SettingsChange, WorkerStatistics
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.transport.relays import Relays
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
@@ -78,6 +79,17 @@ def test_each_reason_for_a_pause_and_its_end_are_announced_once() -> None:
     reasons = [Code.PAUSED_ON_REQUEST, Code.PAUSED_ON_REQUEST, Code.PAUSED_WHILE_BUSY, None, None]
     emitted = poll_codes(Announcer(MISSING_FOLDER), *map(pause, reasons))
     assert emitted == [[Code.PAUSED_ON_REQUEST], [], [Code.PAUSED_WHILE_BUSY], [Code.TRAINING_RESUMED], []]
+
+
+def test_rate_limit_drops_no_change_of_the_settings() -> None:
+    changes = tuple(SettingsChange(number=number, num_tokens=0, text=f"rounds of {number} s") for number in (1, 2))
+    events = list[Notice]()
+    bus = EventBus(SimpleNamespace(monotonic_s=lambda: 0.0), events.append)
+    announcer = Announcer(MISSING_FOLDER)
+    for count in range(3):
+        for event in announcer.poll(make_statistics(changes=changes[:count])):
+            bus.emit(event)
+    assert [event.code for event in events] == 2 * [Code.SETTINGS_CHANGED]
 
 
 def test_progress_update_once_a_minute() -> None:

@@ -138,7 +138,7 @@ def test_new_run_has_an_empty_log_and_one_member(tmp_path: Path, run: Run) -> No
 
 def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, run: Run) -> None:
     code, out, err = run("admin", "invite", poisoned.path, "carol")
-    assert code == 0 and "no other member has it yet" in err
+    assert code == 0 and "the other nodes receive it while" in err
     outcome = run_json(run, "admin", "invite", poisoned.path, "dave")
     assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
     tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}

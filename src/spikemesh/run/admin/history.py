@@ -298,8 +298,8 @@ def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
     if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
             f"{prefix!r} is the name of an invite and not a key.",
-            hint="To ban its users, pass it as an invite (--invite), or list the keys with "
-            "`spikemesh admin members FOLDER`.",
+            hint="A node's status shows its key as `node`, and `spikemesh admin members FOLDER` lists the keys. "
+            "To ban the invite's users, pass it as an invite (--invite).",
         )
     # A node could name itself after another's key, so anything that looks like a key is treated as one.
     is_hex = not prefix.lower().strip("0123456789abcdef")

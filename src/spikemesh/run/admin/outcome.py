@@ -166,7 +166,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
                 "user runs `spikemesh resume --accept-costs`"
             )
         if warnings := [str(notice) for notice in self.dataset_notices if notice.level == "warning"]:
-            risks["dataset"] = " ".join(warnings)
+            risks["dataset"] = "\n".join(warnings)
         return risks
 
     def _explain_outdated(self) -> str:

@@ -84,7 +84,7 @@ class Announcer:
         if self._num_removed is not None and stats.num_removed > self._num_removed:
             yield Notice.info(
                 Code.UPDATES_REMOVED,
-                f"the admin has removed updates from the model; {stats.num_removed} in all",
+                "the admin has removed updates from the model",
                 hint=f"List them with `spikemesh admin log {quote_path(self._folder)}`.",
                 num_removed=stats.num_removed,
             )

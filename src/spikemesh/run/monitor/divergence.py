@@ -23,8 +23,12 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
     points = [point for point in stats.validation_curve if point.num_tokens > start_tokens]
     best = min((point.bits_per_byte for point in points), default=0.0)
     good_tokens = max((point.num_tokens for point in points if point.bits_per_byte <= GOOD_RATIO * best), default=0)
+    lead_in = "The admin can"
     if points and points[-1].bits_per_byte > SPIKE_RATIO * best:
         text = f"the validation loss has risen from {best:.3f} to {points[-1].bits_per_byte:.3f} bpb"
+        if any(change.has_new_dataset for change in stats.changes):
+            text += ". That is normal if the new dataset is unlike the first, from which the validation set comes"
+            lead_in = "If the workers' training loss keeps rising too, the admin can"
     elif _has_stalled(stats):
         text = "many of the guests' updates do not lower the loss, so the learning rate may be too high"
     else:
@@ -38,7 +42,7 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
     to_tokens = _suggest_rollback(stats, good_tokens)
     if to_tokens is not None:
         steps.append(f"undo the harm with `spikemesh admin rollback FOLDER --to-tokens {to_tokens}`")
-    hint = f"The admin can {', and then '.join(steps)}." if steps else ""
+    hint = f"{lead_in} {', and then '.join(steps)}." if steps else ""
     return Notice.warning(Code.TRAINING_DIVERGES, text, hint=hint, to_tokens=to_tokens, learning_rate=learning_rate)
 
 

@@ -151,8 +151,8 @@ REASONS = {
 OBSTACLES = {
     "unreachable": Reason(
         "no sealer answers",
-        "Check your network, and ask the run's admin whether a sealer is running. A bucket does not carry a guest's "
-        "updates.",
+        "Check your network, and ask the run's admin whether a sealer is running, and what its status says. A bucket "
+        "does not carry a guest's updates.",
     ),
     "full": Reason("no sealer has a place for another guest", "Keep the node running. It applies again in each round."),
     "behind": Reason(
