@@ -131,14 +131,14 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
         report.at_least("steady.signs", sent_share, "share", target=MIN_USED_SHARE, note="sent in the last updates")
         report.record("steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged a pool")
-        report.record("steady.worst_lag", swarm.worst_lag_s, "s")
+        report.record("steady.worst_lag", swarm.worst_lag_s, "s", note="of all pools and guests")
 
         to_daily_gb = DAY_S / (num_rounds * ROUND_S) / 1e9
         pairs = list(zip(before, read_traffic(swarm, swarm.sealers + guests), strict=True))
         downloads = [(end.download - start.download) * to_daily_gb for start, end in pairs]
         uploads = [(end.upload - start.upload) * to_daily_gb for start, end in pairs]
         for direction, (sealer_gb, *guests_gb) in (("download", downloads), ("upload", uploads)):
-            report.record(f"steady.sealer_{direction}", sealer_gb, GB_PER_DAY)
+            report.record(f"steady.sealer_{direction}", sealer_gb, GB_PER_DAY, note="with headers and gossip")
             report.record(f"steady.median_{direction}", statistics.median(guests_gb), GB_PER_DAY, note="of a guest")
             report.record(f"steady.largest_{direction}", max(guests_gb), GB_PER_DAY, note="of a guest")
 
@@ -153,9 +153,10 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
     report.at_least(
         "plan.places", plan.num_places_with_member, "guests", target=num_guests, note="while a member trains"
     )
-    report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY)
-    report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY)
-    report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY, note="without a member's updates")
+    note = "without gossip and the updates of members"
+    report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY, note=note)
+    report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY, note=note)
+    report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY, note=note)
 
 
 async def ask_for_place(swarm: PublicSwarm) -> None:
@@ -223,7 +224,7 @@ async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int =
         pace = await measure_rounds(swarm, num_guests, num_rounds)
         report.record("slow.pace", pace, "share", note=f"of one update per guest and round, at {SLOW_LINK} Mbit/s")
         report.record("slow.used", compute_used_share(swarm), "share", note="of the updates that guests have trained")
-        report.record("slow.worst_lag", swarm.worst_lag_s, "s")
+        report.record("slow.worst_lag", swarm.worst_lag_s, "s", note="of all pools and guests")
 
 
 def measure_one_pc(report: Report) -> None:

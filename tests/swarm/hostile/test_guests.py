@@ -229,7 +229,7 @@ def test_moderation_drops_waiting_work_and_clears_the_remainder(action: str, is_
             await run.cluster.wait_until(lambda: bool(sealer.pooler.queue.waiting), timeout_s=10)
             await sealer.admin.apply(decision[action])
             await run.cluster.clock.sleep(0.01)
-            assert aggregator.remainder is None
+            assert sealer.pooler._screening.aggregator.remainder is None  # A rollback replaces the aggregator.
 
         # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
         expected = {
@@ -239,7 +239,7 @@ def test_moderation_drops_waiting_work_and_clears_the_remainder(action: str, is_
         }[action]
         assert await attacker.wait_for_outcomes([record]) == [expected]
         assert run.count_pooled(record.body.signer) == (expected is None)
-        assert (aggregator.remainder is None) == (expected is not None)
+        assert (sealer.pooler._screening.aggregator.remainder is None) == (expected is not None)
         assert any("withheld a pool, because a ban" in str(event) for event in events) == is_closing
 
     run_public(scenario)

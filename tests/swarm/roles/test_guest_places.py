@@ -60,6 +60,14 @@ def test_established_guests_get_past_a_flood_and_keep_their_places() -> None:
         assert holders >= set(WORKERS) and len(holders) == places.capacity
 
 
+def test_a_new_key_is_safe_from_established_guests_only_while_its_updates_are_good() -> None:
+    places = make_places()
+    play(places, 1, working=FLOOD)
+    assert not places.take(WORKERS[0])
+    places.record_rejection(FLOOD[0])
+    assert places.take(WORKERS[0]) and FLOOD[0] not in places.holders
+
+
 def test_a_place_outlasts_a_restart_but_not_a_long_silence() -> None:
     places = make_places(())
     play(places, 1, idle=(), working=WORKERS)

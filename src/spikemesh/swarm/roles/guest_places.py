@@ -87,6 +87,11 @@ class GuestPlaces:
             self._places[key].num_idle = 0
             self._places[key].has_worked = True
 
+    def record_rejection(self, key: bytes) -> None:
+        """Treat a guest as if it had never worked. Noise that passes once by luck would otherwise keep its place."""
+        if key in self._places:
+            self._places[key].has_worked = False
+
     def end_batch(self, traffic: SealerTraffic, delivering: Set[bytes]) -> None:
         """Free the places that have expired, except those of the `delivering` keys, and draw lots for them."""
         grace_rounds = max(GRACE_ROUNDS, MIN_GRACE_S / traffic.round_s)

@@ -265,6 +265,8 @@ class GuestQueue:
         self.log.add(update, rejection)
         if rejection in (None, Rejection.SCALED_DOWN, Rejection.WITHHELD, *BLAMELESS):
             self.places.record_work(update.signer)
+        else:
+            self.places.record_rejection(update.signer)
 
     def end_closing(self, member_bytes: int) -> None:
         """Give out the free places. `member_bytes` is the size of the members' updates since the last call."""
