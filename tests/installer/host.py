@@ -110,10 +110,10 @@ def serve(folder: Path, port: int = 0, certificate: Path | None = None) -> Itera
 
 
 def write_certificate(folder: Path) -> Path:
-    """Write a certificate for 127.0.0.1, with its key beside it."""
+    """Write a certificate for 127.0.0.1 and *.example.test, with its key beside it."""
     path = folder / "host.pem"
     key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", path.with_suffix(".key")]
-    subject = ["-subj", "/CN=127.0.0.1", "-addext", "subjectAltName=IP:127.0.0.1"]
+    subject = ["-subj", "/CN=127.0.0.1", "-addext", "subjectAltName=IP:127.0.0.1,DNS:*.example.test"]
     subprocess.run(["openssl", "req", "-x509", *key, *subject, "-out", path], check=True, capture_output=True)
     return path
 

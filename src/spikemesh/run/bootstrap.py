@@ -60,6 +60,7 @@ from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_pe
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.coordinates import Vector, get_initial_shapes
 from spikemesh.utils.files.scratch import Blob
+from spikemesh.utils.system.proxy import advise_on_peers
 from spikemesh.utils.units import format_bytes, quote_path
 
 Tensors = Mapping[str, Vector]
@@ -199,7 +200,7 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
     except PeerUnreachable as error:
         raise PeerUnreachable(
             join_sentences(error.problem, "That node may have stopped or changed its address."),
-            hint=contact.unreachable_hint,
+            hint=join_sentences(contact.unreachable_hint, advise_on_peers()),
         ) from error
 
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TypeVar
 
-from spikemesh.errors import OtherProtocol, PeerUnreachable, TicketError, TransportError
+from spikemesh.errors import OtherProtocol, PeerUnreachable, TicketError, TransportError, join_sentences
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import Origin
 from spikemesh.run.target import fetch_ticket
@@ -22,6 +22,7 @@ from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.applicant import Applicant
+from spikemesh.utils.system.proxy import advise_on_peers
 from spikemesh.utils.units import format_duration
 
 FIRST_RETRY_S = 1.0
@@ -137,8 +138,9 @@ class Waiter:
 def _describe_wait(waited_s: float, problem: str) -> Notice:
     if waited_s >= REMINDER_PERIOD_S:
         return Notice.warning(Code.WAITING_FOR_RUN, f"still waiting for the run after {format_duration(waited_s)}")
+    hint = "The organizer's computer may be asleep. Leave this running, and it continues by itself. Ctrl-C stops it."
     return Notice.warning(
         Code.WAITING_FOR_RUN,
         f"waiting for the run to come online: {problem}",
-        hint="The organizer's computer may be asleep. Leave this running, and it continues by itself. Ctrl-C stops it.",
+        hint=join_sentences(hint, advise_on_peers()),
     )

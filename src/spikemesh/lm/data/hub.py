@@ -21,6 +21,7 @@ from spikemesh.lm.data.files import Retrier, get_hub_url
 from spikemesh.lm.data.http import TEMPORARY_CLIENT_ERRORS, CannotConnect
 from spikemesh.lm.data.listing import DataFile, Hub
 from spikemesh.utils.files.hub import DATASET_PREFIX, REPO_ID
+from spikemesh.utils.system.proxy import advise_on_download
 
 MAX_LISTED_NAMES = 12
 
@@ -153,7 +154,8 @@ def _ask_hub(repo: str) -> tuple[Hub, Any, list[DataFile]]:
     except Exception as error:  # The library's HTTP client, and so the type of its errors, differs between versions.
         status = getattr(getattr(error, "response", None), "status_code", None)
         if status is None:
-            raise CannotConnect(f"cannot reach the Hub at {get_hub_url()}: {error}") from error
+            hint = advise_on_download(get_hub_url())
+            raise CannotConnect(f"cannot reach the Hub at {get_hub_url()}: {error}", hint=hint) from error
         if status >= 500 or status in TEMPORARY_CLIENT_ERRORS:
             raise DataUnavailable(f"cannot reach the Hub at {get_hub_url()}: {error}") from error
         raise DataError(f"the Hub has no dataset {repo} that you may read.", hint="Check its name.") from error

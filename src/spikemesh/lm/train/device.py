@@ -30,6 +30,7 @@ from spikemesh.lm.train.memory import (
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.notices import Notice
 from spikemesh.run.costs.capacity import estimate_host_bytes
+from spikemesh.utils.system.cards import explain_late_choice, select_card
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
@@ -60,7 +61,7 @@ def plan_training(
     Args:
         family: The model.
         train_config: Gives the batch size, the sequence length and the optimizer.
-        device: "cpu", "cuda", "mps" or "auto". See `select_device`.
+        device: "cpu", "cuda", "cuda:N", "mps" or "auto". See `select_device`.
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
@@ -195,8 +196,7 @@ def select_device(name: str, family: Family, train_config: TrainConfig) -> str:
         SpikemeshError: torch does not find the device.
     """
     if name != "auto":
-        require_device(name)
-        return name
+        return require_device(name)
     if family.num_parameters < SMALL_MODEL_PARAMETERS:
         return "cpu"
     if _has_device("cuda"):
@@ -213,14 +213,24 @@ def find_gpu_problem(family: Family, precision: str = "auto") -> Notice | None:
     return family.find_gpu_problem(select_precision(precision, "cuda", family))
 
 
-def require_device(name: str) -> None:
-    """Raise `SpikemeshError` unless torch can compute on the device "cpu", "cuda" or "mps"."""
+def require_device(device: str) -> str:
+    """Return "cpu", "cuda" or "mps", or raise `SpikemeshError` if torch cannot compute on `device`.
+
+    After "cuda:N", "cuda" means that card.
+    """
+    select_card(device)
+    name, _, number = device.partition(":")
     if name != "cpu" and not _has_device(name):
         kind = "NVIDIA" if name == "cuda" else "Apple"
         hint = "Train on the CPU (--device cpu)."
         if name == "cuda" and (notice := explain_unused_card()):
             raise SpikemeshError(notice.text, hint=notice.hint or hint)
         raise SpikemeshError(f"torch {torch.__version__} found no usable {kind} GPU.", hint=hint)
+    # Even an earlier `torch.cuda.is_available()` makes CUDA ignore the choice. `torch.cuda.device_count()` may not show
+    # that, because it reads the environment itself.
+    if number and torch._C._cuda_getDeviceCount() > 1:
+        raise explain_late_choice(device)
+    return name
 
 
 @cache

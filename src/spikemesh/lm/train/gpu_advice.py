@@ -8,14 +8,15 @@ import torch
 
 from spikemesh.errors import read_install_command
 from spikemesh.notices import Code, Notice
+from spikemesh.utils.system import cards
 from spikemesh.utils.system.install import choose_cuda_build, find_card, format_torch_arguments, is_card_too_old
 
 
 def explain_unused_card() -> Notice | None:
     """Return a warning if this machine has an NVIDIA card. Call this once torch has found no usable one."""
-    if "CUDA_VISIBLE_DEVICES" in os.environ:  # The user may have hidden it.
+    if cards.choice is None and cards.MASK_VARIABLE in os.environ:  # The user may have hidden it.
         return None
-    card = find_card()
+    card = find_card() if cards.choice is None else cards.choice.card
     if card is None:
         return None
     build = choose_cuda_build(card)

@@ -72,7 +72,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     seed: Annotated[Seed | None, Meta(description="seed for the batch order; default: from the node's key")] = None
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
-    device: Annotated[str, Meta(description="auto, cpu, cuda or mps", pattern="^(auto|cpu|cuda|mps)$")] = "auto"
+    device: Annotated[str, Meta(description="auto, cpu, cuda, cuda:N or mps")] = "auto"
     precision: Annotated[str, Meta(description="auto, fp32, bf16 or fp16", pattern="^(auto|fp32|bf16|fp16)$")] = "auto"
     micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0 uses as many as fit", ge=0)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
@@ -167,6 +167,14 @@ def _check_dataset(location: str) -> None:
         _check_absolute(location)
 
 
+def _check_device(name: str) -> None:
+    if not re.fullmatch(r"auto|cpu|mps|cuda(:[0-9]{1,2})?", name):
+        raise ValueError(
+            "expected auto, cpu, cuda, mps, or one card such as cuda:1. To use several cards, join once for each, "
+            "with another --folder"
+        )
+
+
 def _check_repo_id(repo: str) -> None:
     if not REPO_ID.fullmatch(repo):
         raise ValueError("expected the name of a dataset on the Hugging Face Hub, as OWNER/NAME")
@@ -182,6 +190,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "data": _check_dataset,
     "eval-data": _check_dataset,
     "hub-token-for": _check_repo_id,
+    "device": _check_device,
     "hours": parse_hours,
     "for": parse_duration,
     "bind": check_bind,

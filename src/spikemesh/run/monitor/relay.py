@@ -14,6 +14,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
+from spikemesh.utils.system.proxy import advise_on_peers
 
 if TYPE_CHECKING:
     from spikemesh.swarm.transport.relays import Relays
@@ -71,7 +72,7 @@ class RelayMonitor:
                 self._has_reported_outage = False
             elif not is_connected and not self._has_reported_outage and self._are_needed():
                 text = f"cannot reach {relays}, so only peers with a direct connection can reach you. Retrying"
-                hint = "Check your network if this persists, or use another relay (--relay)."
+                hint = advise_on_peers() or "Check your network if this persists, or use another relay (--relay)."
                 self._events.emit(Notice.warning(Code.RELAY_UNREACHABLE, text, hint=hint, relays=relays))
                 self._has_reported_outage = True
             await self._clock.sleep(PERIOD_S)

@@ -59,17 +59,21 @@ CUDA_BUILDS = (
 
 def find_card() -> Card | None:
     """Return the newest card that `nvidia-smi` reports, or None if there is no card or no working driver."""
+    return max(list_cards(), key=lambda card: card.capability, default=None)
+
+
+def list_cards() -> list[Card]:
+    """Return the cards that `nvidia-smi` reports, in its order."""
     for fields in ("name,driver_version,compute_cap", "name,driver_version"):  # Old drivers refuse the first.
         command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
         try:
             output = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60).stdout
         except (OSError, subprocess.TimeoutExpired):
-            return None
+            return []
         rows = re.findall(r"^([^,\n]+), (\d+)\.[\d.]+(?:, (\d+\.\d+))?$", output, re.MULTILINE)
         if rows:
-            cards = [Card(name, int(driver), float(capability or 0)) for name, driver, capability in rows]
-            return max(cards, key=lambda card: card.capability)
-    return None
+            return [Card(name, int(driver), float(capability or 0)) for name, driver, capability in rows]
+    return []
 
 
 def choose_cuda_build(card: Card) -> str | None:

@@ -151,6 +151,7 @@ def _check_exported_code(small: Family) -> None:
     weights = ModelWeights.from_flat(small.config, make_reference_weights(small))
     with torch.random.fork_rng(devices=[]):
         exported = SpikemeshForCausalLM(SpikemeshConfig(**_build_config(small.config)))
+    exported.train(False)
     exported.load_state_dict({name: torch.tensor(values) for name, values in _convert_tensors(weights).items()})
     tokens = torch.from_numpy(make_reference_tokens(small))
     tokens[:, 0] = END_OF_TEXT  # The exported model starts every text with it.

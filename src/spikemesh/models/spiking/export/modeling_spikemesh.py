@@ -244,7 +244,7 @@ class SpikemeshCache:
 
     def reorder_cache(self, rows: Tensor) -> None:
         """Keep the states of the beams `rows` [B]."""
-        self.states = [{name: tensor[rows] for name, tensor in state.items()} for state in self.states]
+        self.states = [{name: tensor[rows.cpu()] for name, tensor in state.items()} for state in self.states]
 
 
 class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no-untyped-call]
@@ -252,7 +252,10 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
 
     config: SpikemeshConfig
     config_class = SpikemeshConfig
+    accepts_loss_kwargs = False
+    _input_embed_layer = "embedding"
     _is_stateful = True
+    _no_split_modules = ["Block", "Head", "CopyHead"]  # noqa: RUF012
     _keep_in_fp32_modules_strict = ["embedding", "blocks", "head", "copy_head"]  # noqa: RUF012
 
     def __init__(self, config: SpikemeshConfig) -> None:
@@ -265,9 +268,25 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         self.register_buffer("tokenizer_hash", torch.zeros(TOKENIZER_HASH_BYTES, dtype=torch.int64))
         self.post_init()  # type: ignore[no-untyped-call]
 
-    def _make_initial_states(self, batch_size: int) -> list[State]:
+    def _refuse_training(self, *args: Any, **kwargs: Any) -> Any:
+        raise RuntimeError(
+            "this model is for inference only, so it cannot be trained, resized or given another output layer. Call "
+            "model.eval() to run it, or train the original further with `spikemesh init --from`"
+        )
+
+    set_output_embeddings = _refuse_training
+    gradient_checkpointing_enable = _refuse_training
+    activation_checkpointing_enable = _refuse_training
+
+    def resize_token_embeddings(self, new_num_tokens: int | None = None, *args: Any, **kwargs: Any) -> nn.Embedding:
+        if new_num_tokens not in (None, self.config.vocab_size) or any(args) or kwargs.get("pad_to_multiple_of"):
+            self._refuse_training()
+        return self.embedding
+
+    def _make_initial_states(self, tokens: Tensor) -> list[State]:
         """Return the states after the end-of-text token, which precedes every text."""
-        like = self.embedding.weight
+        batch_size = len(tokens)
+        like = tokens.to(self.dtype)  # Offloaded weights are on no real device.
         states: list[State] = [{}]
         layers: list[Any] = [*self.blocks, self.head]
         for layer in layers:
@@ -280,23 +299,25 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         """Return the states after reading `token` [B]. The first of them holds the logits."""
         _, *block_states, head_state, copy_state = states
         u = self.embedding(token).repeat(1, self.config.d_model // self.config.d_embedding)
-        for index, block in enumerate(self.blocks):
-            u, block_states[index] = block(u, block_states[index])
-        logits, head_state = self.head(u, head_state)
+        with torch.autocast(u.device.type, enabled=False):  # Rounding would change which neurons fire.
+            for index, block in enumerate(self.blocks):
+                u, block_states[index] = block(u, block_states[index])
+            logits, head_state = self.head(u, head_state)
         if self.copy_head is not None:
             logits, copy_state = self.copy_head(logits, token, copy_state, num_generated)
-        return [{"token": token.clone(), "logits": logits}, *block_states, head_state, copy_state]
+        return [{"token": token.clone(), "logits": logits.to(token.device)}, *block_states, head_state, copy_state]
 
     @torch.no_grad()
     def forward(
         self,
-        input_ids: Tensor,
+        input_ids: Tensor | None = None,
         attention_mask: Tensor | None = None,
         cache: SpikemeshCache | None = None,
         labels: Tensor | None = None,
         use_cache: bool = True,
         num_generated: int = 0,
-        return_dict: bool = True,
+        return_dict: bool | None = None,
+        **unsupported: Any,
     ) -> Any:
         """Predict the next token at every position.
 
@@ -313,22 +334,29 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
             num_generated: How many of the last tokens the model generated itself. The copy head does not copy long
                 passages from them, which prevents loops. `generate` sets this.
             return_dict: False returns a tuple.
+            unsupported: Wrappers always pass arguments such as `inputs_embeds`. They must be None or False.
 
         Returns:
             The mean loss in nats per token if there are labels, the logits [B, L, V], and the state.
 
         Raises:
-            ValueError: If `input_ids` is empty or does not have two axes.
-            RuntimeError: If there are labels and the model is in training mode.
+            ValueError: If `input_ids` is empty or does not have two axes, or if an unsupported argument is set.
+            RuntimeError: If the model is in training mode or in half precision.
         """
-        if input_ids.ndim != 2 or input_ids.numel() == 0:
-            raise ValueError(f"expected non-empty input_ids [batch, length], got the shape {[*input_ids.shape]}")
-        if self.training and labels is not None:
-            raise RuntimeError("this model is for inference only. Call model.eval(), or train it with spikemesh")
+        if self.training:
+            self._refuse_training()
+        if self.dtype in (torch.float16, torch.bfloat16):
+            raise RuntimeError(f"this model needs float32, but was converted to {self.dtype}. Load it again")
+        if cache and not isinstance(cache, SpikemeshCache):
+            unsupported["cache"] = cache
+        if names := [name for name, value in unsupported.items() if value is not None and value is not False]:
+            raise ValueError(f"this model is for inference only, from input_ids and its own cache. Omit {names}")
+        if input_ids is None or input_ids.ndim != 2 or input_ids.numel() == 0:
+            raise ValueError(f"expected non-empty input_ids [batch, length], got {getattr(input_ids, 'shape', None)}")
         length = input_ids.shape[1]
         tokens = input_ids.long()
         is_text = (torch.ones_like(tokens) if attention_mask is None else attention_mask[:, -length:]).bool()
-        cache = cache or SpikemeshCache(self._make_initial_states(len(tokens)), 0)
+        cache = cache or SpikemeshCache(self._make_initial_states(tokens), 0)
         states = cache.states
         outputs = []
         for token, is_unpadded in zip(tokens.T, is_text.T, strict=True):
@@ -347,7 +375,7 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         new_cache: Any = SpikemeshCache(states, cache.num_tokens + length) if use_cache else None
         # The third field is named `cache` or `past_key_values`, depending on the version of transformers.
         output = CausalLMOutputWithPast(loss, logits, new_cache)
-        return output if return_dict else output.to_tuple()
+        return output.to_tuple() if return_dict is False else output
 
     def prepare_inputs_for_generation(
         self, input_ids: Tensor, cache: Any = None, past_key_values: Any = None, **kwargs: Any
@@ -356,7 +384,8 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
         if cache := cache or past_key_values:
             num_new = kwargs.get("next_sequence_length", input_ids.shape[1] - cache.num_tokens)
             input_ids = input_ids if num_new is None else input_ids[:, input_ids.shape[1] - num_new :]
-        options = {name: kwargs[name] for name in kwargs if name in ("attention_mask", "use_cache", "num_generated")}
+        names = ("attention_mask", "use_cache", "num_generated", "output_hidden_states", "output_attentions")
+        options = {name: kwargs[name] for name in names if name in kwargs}
         return {"input_ids": input_ids, "cache": cache, **options}
 
     def _update_model_kwargs_for_generation(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -370,4 +399,8 @@ class SpikemeshForCausalLM(PreTrainedModel, GenerationMixin):  # type: ignore[no
 
 def _select_rows(rows: Tensor, chosen: State, other: State) -> State:
     """Return a state that equals `chosen` where the mask `rows` [B] is true, and `other` elsewhere."""
-    return {name: torch.where(rows.view(-1, *[1] * (new.ndim - 1)), new, other[name]) for name, new in chosen.items()}
+    state = {}
+    for name, new in chosen.items():
+        mask = rows.view(-1, *[1] * (new.ndim - 1)).to(new.device)  # The layers may be on several devices.
+        state[name] = torch.where(mask, new, other[name])
+    return state

@@ -70,7 +70,9 @@ def _run_parts(setup: Request, report: Report, progress: Progress) -> None:
     if not RunFolder(setup.run_path).has_genesis:
         return
     device = report.get_value("device")
-    options = replace(setup.options, device=device)  # "auto" is resolved once, so that all parts use the same device.
+    options = setup.options
+    if options.device == "auto":  # It is resolved once, so that all parts use the same device.
+        options = replace(options, device=device)
     plain = replace(setup, part="plain", options=options)
     whole_round = replace(plain, part="round")
     if device != "cuda":

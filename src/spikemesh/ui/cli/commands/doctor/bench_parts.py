@@ -41,6 +41,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.utils.hardware import get_device_name
+from spikemesh.utils.system.cards import select_card
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.system.terminal import use_utf8_streams
 from spikemesh.utils.units import format_bytes
@@ -57,6 +58,7 @@ NUM_BUDGET_ROUNDS = 4
 def run_part(request: Request, channel: Channel) -> None:
     """Run one part, and send its results and its errors as rows."""
     with _report_error(request.title, channel):
+        select_card(request.options.device)  # Importing a model's code may start CUDA.
         model = request.options.model
         if model is not None and model.endswith(".py"):
             # A measurement must not change which code the user's real runs load.

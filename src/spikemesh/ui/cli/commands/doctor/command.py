@@ -20,7 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.errors import StoreError, TicketError
-from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.node_config import NodeConfig, check_option
 from spikemesh.run.config.parsing import check_bind, find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket
@@ -40,7 +40,6 @@ from spikemesh.ui.cli.options import (
     PRESET_HELP,
     RELAY_HELP,
     SET_OPTION,
-    Device,
     Precision,
     complete_preset,
     parse_bucket_urls,
@@ -63,7 +62,7 @@ def doctor(
         str | None,
         typer.Argument(
             metavar="RUN",
-            help="A ticket (the invitation printed by `spikemesh ticket`) or a node's folder. Without RUN, only this "
+            help="A run's URL, a ticket from `spikemesh ticket`, or a node's folder. Without RUN, only this "
             "machine is checked.",
         ),
     ] = None,
@@ -89,7 +88,7 @@ def doctor(
             autocompletion=complete_preset,
         ),
     ] = None,
-    device: Annotated[Device, _bench_option(help=DEVICE_HELP)] = "auto",
+    device: Annotated[str, _bench_option(help=DEVICE_HELP, metavar="NAME")] = "auto",
     precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = "auto",
     micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
     steps: Annotated[int, _bench_option(min=1, max=1 << 20, help="Training steps to time.")] = 5,
@@ -112,6 +111,8 @@ def doctor(
     """
     if bench:
         refuse_options(context, ["run", "folder", "bind", "bucket", "relay"], "cannot be combined with --bench")
+        with usage_errors("--device"):
+            check_option("device", device)
         bench_options = Options(
             model=model,
             preset=preset,
@@ -154,6 +155,7 @@ def _run_checks(
     yield machine.check_version()
     yield ok("kernels", f"compiled for {instruction_set}")
     yield from machine.check_gpu()
+    yield from machine.check_several_cards()
     if run_folder.has_genesis:
         yield from check_folder(run_folder)
     yield machine.check_memory(available_memory_bytes())

@@ -15,7 +15,8 @@ from spikemesh import __version__
 from spikemesh.errors import MissingPackage, SpikemeshError, StoreError, StoreFull, missing_packages
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.system.install import find_card
+from spikemesh.utils.system.cards import format_cards
+from spikemesh.utils.system.install import find_card, list_cards
 from spikemesh.utils.units import format_bytes
 
 BASE_MEMORY_BYTES = 500_000_000
@@ -55,6 +56,13 @@ def check_gpu() -> Iterator[Finding]:
         yield ok("gpu", f"{card.name}, driver {card.driver}")
     else:
         yield note("gpu", notice.text, notice.hint)
+
+
+def check_several_cards() -> Iterator[Finding]:
+    cards = list_cards()
+    if len(cards) > 1:
+        hint = "Choose one with `join --device cuda:1`. To use several, join once for each, with another --folder."
+        yield note("cards", f"a node uses one of {format_cards(cards)}", hint)
 
 
 def check_memory(available_bytes: int) -> Finding:

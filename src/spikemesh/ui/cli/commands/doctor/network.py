@@ -1,4 +1,4 @@
-"""Network checks of `spikemesh doctor`: the UDP socket, NAT, the relay, and the run's peers and buckets.
+"""Network checks of `spikemesh doctor`: the UDP socket, a proxy, NAT, the relay, and the run's peers and buckets.
 
 The checks connect with a throwaway key, so they do not disturb a node that is running in the same folder. They also
 skip the `Hello` message with which a node introduces itself, so peers do not add the throwaway key to their peer lists.
@@ -32,6 +32,7 @@ from spikemesh.errors import (
 from spikemesh.swarm.sync.rpc import fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok, problem
+from spikemesh.utils.system import proxy
 
 if TYPE_CHECKING:
     from spikemesh.swarm.transport.p2p import P2PTransport
@@ -90,7 +91,7 @@ async def check_network(
     `last_port` is the port that the node used last. If the node `is_running`, that port is expected to be in use.
     """
     socket_finding = check_socket(bind, last_port, is_running=is_running)
-    findings = [socket_finding]
+    findings = [socket_finding, *check_proxy()]
     if socket_finding.state == "error" or missing_packages("node"):  # check_version reports missing packages.
         return findings
     from spikemesh.swarm.transport.p2p import P2PTransport
@@ -149,6 +150,18 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
         return problem("socket", TransportError(message), hint)
     hint = "The node will pick another port, so its earlier tickets will work only through a relay."
     return note("socket", message, hint)
+
+
+def check_proxy() -> list[Finding]:
+    """Say what the user's proxy applies to, if there is one. This does not contact it."""
+    url = proxy.find_default_proxy()
+    if url is None:
+        return []
+    try:
+        proxy.check_proxy(url)
+    except proxy.UnsupportedProxy as error:
+        return [note("proxy", f"downloads {error}", f"{proxy.UNSUPPORTED_HINT} {proxy.advise_on_peers()}")]
+    return [note("proxy", f"datasets are downloaded through {proxy.format_proxy(url)}", proxy.advise_on_peers())]
 
 
 def check_nat(hosts: Iterable[str], *, has_relays: bool = False) -> Finding:
