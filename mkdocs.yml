@@ -126,6 +126,8 @@ nav:
           - design/model-file.md
           - design/tokenizer.md
           - design/datasets.md
+          - design/home-networks.md
+          - design/failures.md
           - design/bucket.md
           - design/speedup.md
           - design/installer.md

@@ -41,6 +41,7 @@ POSIX_FEATURES = {
     "namespaces",
     "permission bits",
     "pseudo-terminals",
+    "renaming open folders",
     "resource limits",
     "signals",
     "symbolic links",

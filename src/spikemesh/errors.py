@@ -11,6 +11,7 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     ├── ModerationError        an admin's command cannot be carried out
     ├── DuplicateKey           another node signs with this node's key
     ├── UpdateWithheld         a worker's own update looks broken or harmful
+    ├── NonFiniteGradient      training has diverged
     ├── MissingPackage         an optional dependency is not installed (also an ImportError)
     ├── InsufficientMemory     the model does not fit in the memory of this machine or its GPU
     ├── TicketError            a ticket or a run's folder is not usable
@@ -74,6 +75,10 @@ class DuplicateKey(SpikemeshError):
 
 class UpdateWithheld(SpikemeshError):
     """A round's update is not finite, far out of scale or clearly harmful, and must not be published."""
+
+
+class NonFiniteGradient(SpikemeshError):
+    """Training has diverged: the gradient was not finite for many batches in a row."""
 
 
 class MissingPackage(SpikemeshError, ImportError):

@@ -51,6 +51,8 @@ class Code(StrEnum):
     GUEST_LACKS_ADDRESS = auto()
     NEEDS_TRAINING_SCRIPT = auto()
     IDENTITY_RENEWED = auto()
+    NODE_RESTARTING = auto()
+    OUTPUT_DROPPED = auto()
     KEY_IN_USE = auto()
 
     # Events of peers and relays
@@ -116,6 +118,9 @@ class Code(StrEnum):
     GPU_NOT_FUSED = auto()
     DATASET_NEEDS_PERMISSION = auto()
     DATASET_HARD_TO_STREAM = auto()
+    DATASET_PREVIEW = auto()
+    DATASET_REPEATED = auto()
+    DATASET_SUSPICIOUS = auto()
     TRAINING_STARTED = auto()
     TOKENS_MEASURED = auto()
     TOKENIZER_UNSUITED = auto()
@@ -185,6 +190,7 @@ class Code(StrEnum):
     NOT_ADVANCING = auto()
     NEURONS_SILENT = auto()
     DATASET_UNREACHABLE = auto()
+    DATASET_TRAFFIC_HIGH = auto()
     DATA_SKIPPED = auto()
     LOSS_RISEN = auto()
 

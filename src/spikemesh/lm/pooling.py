@@ -16,7 +16,7 @@ from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
-from spikemesh.lm.dataset import DATASET_ERRORS
+from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.family import list_lr_multipliers
 from spikemesh.lm.presets import Preset, apply_settings, read_preset
@@ -91,7 +91,11 @@ def make_pooling_model(
     if is_sealer:
         _make_screener(preset, draw_sequences, config)
         # Neither an outage nor a decision may end the node, which tries again for each batch.
-        tolerated = (DataUnavailable,) if settings.dataset is None else DATASET_ERRORS
+        tolerated: tuple[type[Exception], ...] = (DataUnavailable,)
+        if settings.dataset is not None:
+            tolerated = DATASET_ERRORS
+        elif not (config.eval_data or config.data) and read_run_dataset(genesis).source is not None:
+            tolerated = (DataError,)  # Its host may restore the run's dataset, or the admin may replace it.
         with contextlib.suppress(*tolerated):
             draw_sequences(1, 1)
     return replace(build_pooling_model(preset, draw_sequences, config), estimate_change=estimate_change, steer=steer)

@@ -5,18 +5,29 @@ The small files that a node cannot do without have a second copy with a checksum
 loaded its files, `save_backups` writes the backups that are missing, including those that were damaged.
 
 The store, which holds the updates, is repaired by `swarm.sync.repair` instead.
+
+`Recovery` starts a running node again after an error, so that these repairs apply. See docs/design/failures.md.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from spikemesh.errors import InvalidData
-from spikemesh.notices import Notice
+from spikemesh.errors import (
+    InsufficientMemory,
+    InvalidData,
+    NonFiniteGradient,
+    StoreError,
+    StoreFull,
+    first_expected_error,
+)
+from spikemesh.notices import Code, Notice
 from spikemesh.run import pause
 from spikemesh.run.backups import FOLDER_NAME as BACKUP_FOLDER_NAME
 from spikemesh.run.backups import get_backup_path, read_backup, read_original, write_with_backup
@@ -26,9 +37,48 @@ from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.store.store import CORRUPT_FOLDER_NAME
 from spikemesh.utils.files.atomic import move_into, remove_temp_files
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.units import format_duration
 
 FILES_WITH_BACKUPS = (GENESIS, NODE_ID, INVITE, DATASET, ORIGIN, PEERS, PORT, ACCEPTED)
 RESTORED = "It is restored from its other copy"
+
+MIN_REPAIR_PERIOD_S = 600.0
+"""If files fail again within this time, the restart has not repaired them."""
+
+TRAINING_RETRY_S = 300.0
+
+
+class Restart(NamedTuple):
+    """The event that announces a restart, and for how long the node then only syncs and seals."""
+
+    notice: Notice
+    training_delay_s: float
+
+
+class Recovery:
+    """Decides which errors a running node outlasts by starting again."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._last_repair_s = -math.inf
+
+    def plan_restart(self, failure: Exception, now_s: float) -> Restart | None:
+        """Return how the node restarts, or None if it must exit."""
+        error = first_expected_error(failure)
+        if isinstance(error, InsufficientMemory | NonFiniteGradient):
+            # Another program may free its memory, and the admin may roll the run back.
+            text = f"training has failed, and starts again in {format_duration(TRAINING_RETRY_S)}: {error.problem}"
+            return Restart(Notice.warning(Code.NODE_RESTARTING, text, hint=error.hint), TRAINING_RETRY_S)
+
+        if not isinstance(error, StoreError) or isinstance(error, StoreFull):
+            return None
+        if now_s < self._last_repair_s + MIN_REPAIR_PERIOD_S:
+            return None
+        if not self._folder.has_genesis:  # Whoever deletes the whole folder does not want it back.
+            return None
+        self._last_repair_s = now_s
+        text = f"restarting to repair the node's folder, after this error: {error.problem}"
+        return Restart(Notice.warning(Code.NODE_RESTARTING, text), training_delay_s=0.0)
 
 
 def find_damaged_files(folder: RunFolder) -> Iterator[Notice]:

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from spikemesh.errors import DuplicateKey, TicketError, TransportError, missing_packages, require_extras
+from spikemesh.errors import DuplicateKey, missing_packages, require_extras
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact, make_contact
@@ -25,6 +24,7 @@ from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.costs.capacity import check_join
 from spikemesh.run.costs.consent import Consent, accept_costs
 from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
+from spikemesh.run.damage import Recovery
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
@@ -32,7 +32,7 @@ from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
-from spikemesh.run.target import Target, resolve_target
+from spikemesh.run.target import Target, check_has_route, check_own_address, resolve_target
 from spikemesh.run.waiting import TicketChanged, TimeLimit, Waiter
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Roster, Settings
@@ -116,16 +116,17 @@ def prepare_join(
         contact = make_contact(target.ticket, run_folder, target.ticket_url)
         cleanup = FolderCleanup(run_folder)
     check_can_make_folder(run_folder.path)
-    _check_own_address(config.bind)
+    check_own_address(config.bind)
     if config.tensorboard:
         require_extras("tensorboard", what="logging to TensorBoard")
         check_can_make_folder(decode_path(config.tensorboard))
     if contact is not None and not config.bucket:
-        _check_has_route(contact, run_folder, config)
+        check_has_route(contact, run_folder, config)
     eval_data = None
     if config.eval_data and "eval-data" in options:  # Check only a path that was given now, and not a saved one.
         eval_data = decode_dataset(config.eval_data)
     check_dataset_exists(eval_data)
+    model.select_card(config.device)
     if check_run is not None and run_folder.has_genesis:
         check_run(run_folder.read_genesis())
     training = prepare_training(run_folder, config) if config.train else None
@@ -142,56 +143,29 @@ def prepare_join(
     )
 
 
-def _check_has_route(contact: Contact, folder: RunFolder, config: NodeConfig) -> None:
-    """Raise `TicketError` if a node without a bucket could never reach the ticket's peers."""
-    from spikemesh.swarm.transport.relays import resolve_relays
-
-    if contact.origin is None and not contact.dialable_peers:
-        raise TicketError(
-            "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
-            "folder on a shared disk.",
-            hint="Ask where the bucket is, and pass its path or URL (--bucket).",
-        )
-    has_route = any(peer.has_route for peer in contact.peers)
-    if not (has_route or folder.has_genesis or resolve_relays(config.relay, config.bind).urls):
-        raise TicketError(
-            "this ticket contains no address, and this node uses no relay at which it could find the run.",
-            hint="Allow relays (--relay), or ask for the output of `spikemesh ticket` on a running node.",
-        )
-
-
-def _check_own_address(bind: str) -> None:
-    """Raise `TransportError` if the IP address in `bind` is not this machine's. The transport checks the port later."""
-    host = bind.rpartition(":")[0].strip("[]")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:  # Under Wine, UDP would accept any address.
-            probe.bind((host, 0))
-    except OSError as error:
-        raise TransportError(f"cannot open a socket on {bind}. Use an address of this machine.") from error
-
-
 async def run_node(
     plan: JoinPlan,
     *,
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener] = (),
+    recovery: Recovery | None = None,
 ) -> None:
     """Run a node until it is stopped, then shut it down cleanly.
 
-    A disk error stops the node and is raised. The node survives failed connections and invalid messages from peers.
+    docs/design/failures.md lists what the node outlasts, and what it raises.
 
     Args:
         plan: The result of `prepare_join`.
         until: An async function that runs the node's main coroutine, and cancels that coroutine to stop the node.
         listeners: Callbacks that receive the node's events.
+        recovery: Restarts the node after errors of its files or its training. Without it, these are raised.
     """
     duration = plan.config.duration
     deadline_s = SystemClock().boottime_s() + parse_duration(duration) if duration else None
     with contextlib.suppress(TimeLimit):
         while True:
             try:
-                return await _run_with_ticket(plan, until, listeners, deadline_s)
+                return await _run_with_ticket(plan, until, listeners, deadline_s, recovery)
             except TicketChanged as change:
                 config = Target(plan.folder, change.ticket).apply_ticket(plan.config)
                 plan = replace(plan, config=config, contact=make_contact(change.ticket, plan.folder, change.ticket_url))
@@ -202,13 +176,17 @@ async def _run_with_ticket(
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener],
     deadline_s: float | None,
+    recovery: Recovery | None,
 ) -> None:
     """Do what `run_node` does, but raise `TicketChanged` if the run's page has a new ticket."""
     contact = plan.contact
     training = plan.training
+    training_delay_s: float | None = None
 
     def accept_run(roster: Roster, events: EventBus) -> None:
         nonlocal training
+        if training_delay_s is not None:  # The run was accepted before, and the memory may be short for a while.
+            return
         genesis = roster.genesis
         if plan.check_run is not None and not plan.folder.has_genesis:
             plan.check_run(genesis)
@@ -225,7 +203,7 @@ async def _run_with_ticket(
             accept_costs(plan.folder, roster)
 
     was_sealer = False
-    while True:  # The node starts again with a new key if it finds that its folder was copied.
+    while True:  # The node starts again after some errors, and with a new key if its folder was copied.
         async with open_node(
             plan.folder,
             plan.config,
@@ -250,7 +228,18 @@ async def _run_with_ticket(
                     hint = "To train on this machine too, join like any guest in a second terminal."
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()
-            await until(_run_tasks(session, contact, training, needs_new_key, was_sealer=was_sealer))
+            tasks = _run_tasks(session, contact, training, needs_new_key, training_delay_s, was_sealer=was_sealer)
+            try:
+                await until(tasks)
+            except ExceptionGroup as errors:
+                now_s = session.node.clock.monotonic_s()
+                restart = None if recovery is None else recovery.plan_restart(errors, now_s)
+                if restart is None:
+                    raise
+                session.node.events.emit(restart.notice)
+                training_delay_s = restart.training_delay_s
+                was_sealer = False
+                continue
             await session.node.hand_over()
             await _upload_last_updates(session.node)
             if not needs_new_key.is_set():
@@ -265,6 +254,7 @@ async def _run_with_ticket(
         session.node.events.emit(Notice.warning(Code.IDENTITY_RENEWED, text, old_key_file=old_key_file))
         was_sealer = session.node.role == "sealer"
         contact = None
+        training_delay_s = None
 
 
 async def _upload_last_updates(node: Node) -> None:
@@ -325,6 +315,7 @@ async def _run_tasks(
     contact: Contact | None,
     training: Training | None,
     needs_new_key: asyncio.Event,
+    training_delay_s: float | None,
     *,
     was_sealer: bool,
 ) -> None:
@@ -332,6 +323,7 @@ async def _run_tasks(
 
     Args:
         needs_new_key: Is set if the tasks have ended because another node uses the same key.
+        training_delay_s: If the node has restarted after an error, how long it waits before it trains.
         was_sealer: Whether the node was a sealer until it took a new key. With the admin key, it becomes one again.
     """
     node = session.node
@@ -375,6 +367,8 @@ async def _run_tasks(
                 hint = f"Ask for the ticket of a running node, or for one with an invite, and run `{command}`."
                 node.events.emit(Notice.warning(Code.GUEST_LACKS_ADDRESS, text, hint=hint))
             elif training is not None:
+                if training_delay_s is not None:
+                    await session.wait_before_training(training_delay_s)
                 worker = await training.make_worker(session)
             group.create_task(session.write_status_forever(worker))
             group.create_task(Recorder(session, worker).run())

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import shutil
 from dataclasses import dataclass
 from typing import Protocol
@@ -29,6 +30,7 @@ from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.repair import make_damage_error
 from spikemesh.utils.files.os_errors import BRIEF_WAIT_S, skip_if_in_use
@@ -121,6 +123,12 @@ class NodeSession:
             if not (node.peers.addresses() or node.buckets):
                 raise make_damage_error(node.ledger)
             await asyncio.sleep(STATUS_PERIOD_S)
+
+    async def wait_before_training(self, delay_s: float) -> None:
+        """After a failure, free the old trainer's memory, and keep the status current for `delay_s`."""
+        gc.collect()  # A trainer and its learner refer to each other.
+        async with give_up_after(delay_s):
+            await self.write_status_forever(None)
 
     async def write_status_forever(self, worker: Worker | None) -> None:
         """Call `write_status` periodically and once more on exit, and announce changes such as low disk space.

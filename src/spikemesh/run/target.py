@@ -9,6 +9,7 @@ from __future__ import annotations
 import http.client
 import ipaddress
 import re
+import socket
 import threading
 import urllib.request
 from concurrent.futures import Future
@@ -16,13 +17,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from spikemesh.errors import TicketError, TransportError
+from spikemesh.errors import TicketError, TransportError, join_sentences
+from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.default_folder import get_default_folder, get_nodes_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.codec.ticket import MAX_TICKET_CHARS
+from spikemesh.utils.system.proxy import ProxyHandler, advise_on_download
 
 TICKET_NAME = "ticket.txt"
 TIMEOUT_S = 15.0
@@ -138,7 +141,7 @@ def fetch_ticket(ticket_url: str) -> Ticket:
         data = download.result(TIMEOUT_S)
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = str(error) or "timed out"
-        hint = "Check the URL and your connection."
+        hint = join_sentences("Check the URL and your connection.", advise_on_download(ticket_url))
         raise TransportError(f"cannot read {ticket_url}: {reason[:200]!r}.", hint=hint) from error
 
     text = data.decode(errors="replace").strip()
@@ -153,11 +156,41 @@ def fetch_ticket(ticket_url: str) -> Ticket:
 
 
 def _download(url: str, download: Future[bytes]) -> None:
-    proxies = urllib.request.getproxies() if url.startswith("https:") else {}  # Plain HTTP must stay on this machine.
-    opener = urllib.request.build_opener(_RedirectHandler, urllib.request.ProxyHandler(proxies))
+    # Plain HTTP must stay on this machine.
+    proxy_handler = ProxyHandler() if url.startswith("https:") else urllib.request.ProxyHandler({})
+    opener = urllib.request.build_opener(_RedirectHandler, proxy_handler)
     request = urllib.request.Request(url, headers={"User-Agent": "spikemesh", "Cache-Control": "no-cache"})
     try:
         with opener.open(request, timeout=TIMEOUT_S) as response:
             download.set_result(response.read(MAX_TICKET_CHARS + 1))
     except (OSError, ValueError, http.client.HTTPException) as error:
         download.set_exception(error)
+
+
+def check_has_route(contact: Contact, folder: RunFolder, config: NodeConfig) -> None:
+    """Raise `TicketError` if a node without a bucket could never reach the ticket's peers."""
+    from spikemesh.swarm.transport.relays import resolve_relays
+
+    if contact.origin is None and not contact.dialable_peers:
+        raise TicketError(
+            "this ticket contains no address: its run is in a bucket whose path differs between machines, such as a "
+            "folder on a shared disk.",
+            hint="Ask where the bucket is, and pass its path or URL (--bucket).",
+        )
+    has_route = any(peer.has_route for peer in contact.peers)
+    if not (has_route or folder.has_genesis or resolve_relays(config.relay, config.bind).urls):
+        raise TicketError(
+            "this ticket contains no address, and this node uses no relay at which it could find the run.",
+            hint="Allow relays (--relay), or ask for the output of `spikemesh ticket` on a running node.",
+        )
+
+
+def check_own_address(bind: str) -> None:
+    """Raise `TransportError` if the IP address in `bind` is not this machine's. The transport checks the port later."""
+    host = bind.rpartition(":")[0].strip("[]")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:  # Under Wine, UDP would accept any address.
+            probe.bind((host, 0))
+    except OSError as error:
+        raise TransportError(f"cannot open a socket on {bind}. Use an address of this machine.") from error

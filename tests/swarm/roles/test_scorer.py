@@ -207,7 +207,11 @@ def test_a_rollback_discards_the_point_that_is_being_scored() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("failing", [None, lack_text, lambda *_: float("nan")])
+def fail_in_torch(*_: object) -> float:
+    raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
+
+
+@pytest.mark.parametrize("failing", [None, lack_text, fail_in_torch, lambda *_: float("nan")])
 def test_the_second_sealer_scores_only_if_the_first_does_not(failing: Any) -> None:
     async def scenario(mesh: Mesh) -> None:
         starts = list[float]()

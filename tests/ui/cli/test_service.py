@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.errors import StoreFull, TransportError
+from spikemesh.errors import CheckpointError, Divergence, ModerationError
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
+from spikemesh.ui.cli.shutdown import MAX_SHUTDOWN_S
 from tests.hang import HANG_S
 from tests.test_docs_examples import ROOT, check_spikemesh_call
 
@@ -28,8 +29,16 @@ def read_setting(name: str) -> list[str]:
 
 
 def test_unit_restarts_only_after_errors_that_may_go_away() -> None:
-    permanent_codes = {str(code) for code, kind, _ in EXIT_CODES if kind not in (StoreFull, TransportError)}
-    assert set(read_setting("RestartPreventExitStatus")) == permanent_codes
+    specification = (ROOT / "docs" / "design" / "failures.md").read_text("utf-8")
+    restarts = dict(re.findall(r"^\| (\d+) \|.*\| (yes|no) \|$", specification, re.MULTILINE))
+    assert restarts.pop("0") == "no" and read_setting("Restart") == ["on-failure"]
+    of_other_commands = (Divergence, CheckpointError, ModerationError)
+    assert set(restarts) == {str(code) for code, kind, _ in EXIT_CODES if kind not in of_other_commands}
+    assert set(read_setting("RestartPreventExitStatus")) == {code for code in restarts if restarts[code] == "no"}
+
+
+def test_unit_waits_for_the_longest_shutdown() -> None:
+    assert float(*read_setting("TimeoutStopSec")) > MAX_SHUTDOWN_S
 
 
 @pytest.mark.long

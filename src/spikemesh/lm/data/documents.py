@@ -38,7 +38,7 @@ class FileSlice:
             file.seek(self.start)
             data = file.read(self.num_bytes)
         if len(data) < self.num_bytes:
-            raise StoreError(f"{self.file} was truncated while it was in use.", hint="Start the node again.")
+            raise StoreError(f"{self.file} was truncated while it was in use.")
         return data
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import math
 import os
 import random
 import tempfile
@@ -20,6 +21,7 @@ from urllib.parse import quote
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
 from spikemesh.lm.data.http import (
+    BlockedBySettings,
     CannotConnect,
     Client,
     FileMissing,
@@ -50,6 +52,7 @@ MAX_FILE_FAILURES = 16
 """A file counts as missing once it has failed this often while others could be read, which takes about four minutes."""
 
 DOWNLOAD_BLOCK_BYTES = 1 << 20
+RECEIVE_BYTES = 64 << 10
 
 
 def get_hub_url() -> str:
@@ -59,6 +62,10 @@ def get_hub_url() -> str:
 
 class Stopped(Exception):
     """`Retrier.stop` has ended the work."""
+
+
+class ReadLimitReached(Stopped):
+    """The next read would exceed `DatasetFiles.max_read_bytes`."""
 
 
 @dataclass
@@ -106,6 +113,10 @@ class Retrier:
 
     def stop(self) -> None:
         self._is_stopped.set()
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._is_stopped.is_set()
 
 
 class RangeFile(io.RawIOBase):
@@ -168,12 +179,14 @@ class DatasetFiles:
 
     Attributes:
         num_read_bytes: The size of all ranges that were read.
+        max_read_bytes: A limit for that, which the caller may set.
     """
 
     def __init__(self, listing: Listing, retrier: Retrier, permissions: Permissions) -> None:
         self.listing = listing
         self.retrier = retrier
         self.num_read_bytes = 0
+        self.max_read_bytes = math.inf
         hub_url = ""
         token = None
         if isinstance(listing.origin, Hub):
@@ -185,11 +198,11 @@ class DatasetFiles:
     def check_allowed(self) -> None:
         """Ask for one byte, and raise `PrivateAddress` or `Forbidden` if the permissions do not suffice.
 
-        Other failures are ignored, once the retrier has given up, because they may be temporary.
+        `BlockedBySettings` is raised too. Other failures may be temporary, and are ignored once the retrier gives up.
         """
         try:
             self.retrier.call(partial(self._read, self.listing.train[0], 0, 1))
-        except PrivateAddress:
+        except (PrivateAddress, BlockedBySettings):
             raise
         except Forbidden:
             if isinstance(self.listing.origin, Hub):  # Other servers also answer in this way for a missing file.
@@ -207,18 +220,29 @@ class DatasetFiles:
         if not HASH_PIN.fullmatch(file.pin):
             yield RangeFile(partial(self._read_patiently, file), file.num_bytes)
             return
+        self._check_limit(file.num_bytes)
         scratch_folder = scratch_folder or Path(tempfile.gettempdir())
         with os_errors("writing to", scratch_folder), tempfile.TemporaryFile(dir=scratch_folder) as copy:
-            self._call_patiently(partial(self._download, file, copy))
+            self._call_patiently(partial(self._download, file, copy), probe_offset=0)
             yield RangeFile(partial(_read_from, copy), file.num_bytes)
 
+    def _check_limit(self, num_bytes: int) -> None:
+        if self.num_read_bytes + num_bytes > self.max_read_bytes:
+            raise ReadLimitReached
+
     def _read_patiently(self, file: DataFile, offset: int, num_bytes: int) -> bytes:
-        data = self._call_patiently(partial(self._read, file, offset, num_bytes))
+        self._check_limit(num_bytes)
+        data = self._call_patiently(partial(self._read, file, offset, num_bytes), probe_offset=offset + num_bytes - 1)
         self.num_read_bytes += len(data)
         return data
 
-    def _call_patiently(self, read: Callable[[], Result]) -> Result:
-        """Repeat `read` through any outage. A missing file is no proof of damage: its drive may be unplugged."""
+    def _call_patiently(self, read: Callable[[], Result], *, probe_offset: int) -> Result:
+        """Repeat `read` through any outage. A missing file is no proof of damage: its drive may be unplugged.
+
+        Args:
+            probe_offset: Where to read other files after a failure. A cache in front of a server that is down may
+                still have their starts.
+        """
         num_failures = 0
 
         def attempt() -> Result:
@@ -227,7 +251,7 @@ class DatasetFiles:
                 return read()
             except (FileMissing, DataUnavailable) as error:
                 others = random.sample(self.listing.train, min(NUM_PROBES, len(self.listing.train)))
-                is_server_up = any(map(self._can_read, others))
+                is_server_up = any(self._can_read(other, probe_offset) for other in others)
                 num_failures += is_server_up
                 is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
                 if not (is_server_up and is_missing):
@@ -239,9 +263,9 @@ class DatasetFiles:
 
         return self.retrier.call(attempt)
 
-    def _can_read(self, file: DataFile) -> bool:
+    def _can_read(self, file: DataFile, offset: int) -> bool:
         try:
-            self._read(file, 0, 1)
+            self._read(file, min(offset, max(0, file.num_bytes - 1)), 1)
         except (FileMissing, DataUnavailable):
             return False
         except Unreadable:  # The file has changed, but its server works.
@@ -276,12 +300,12 @@ class DatasetFiles:
             is_whole_file = response.status == HTTPStatus.OK and offset == 0
             if not is_whole_file and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                 raise Unreadable("its server does not send the requested part of it")
-            return _read_exactly(response, num_bytes)
+            return _read_exactly(response, num_bytes, self.retrier)
 
     def _download(self, file: DataFile, copy: IO[bytes]) -> None:
         copy.seek(0)
         digest = hashlib.sha256()
-        for block in iter_blocks(self._client, file):
+        for block in iter_blocks(self._client, file, self.retrier):
             digest.update(block)
             copy.write(block)
             self.num_read_bytes += len(block)
@@ -289,13 +313,13 @@ class DatasetFiles:
             raise Unreadable(f"does not have the hash that it was listed with, but sha256={digest.hexdigest()}")
 
 
-def iter_blocks(client: Client, file: DataFile) -> Iterator[bytes]:
+def iter_blocks(client: Client, file: DataFile, retrier: Retrier | None = None) -> Iterator[bytes]:
     """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
     with client.get(file.name, {}) as response:
         if read_file_size(response) != file.num_bytes:
             raise _explain_change(response, "size")
         for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
-            yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset))
+            yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset), retrier)
 
 
 def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
@@ -326,11 +350,16 @@ def read_file_size(response: HTTPResponse) -> int | None:
     return int(size) if size.isdecimal() and len(size) < 20 else None
 
 
-def _read_exactly(response: HTTPResponse, num_bytes: int) -> bytes:
-    data = response.read(num_bytes)
-    if len(data) < num_bytes:
-        raise ConnectionError("the response ended early")
-    return data
+def _read_exactly(response: HTTPResponse, num_bytes: int, retrier: Retrier | None) -> bytes:
+    data = io.BytesIO()
+    while data.tell() < num_bytes:
+        if retrier is not None and retrier.is_stopped:  # A server that sends a byte now and then never times out.
+            raise Stopped
+        received = response.read1(min(RECEIVE_BYTES, num_bytes - data.tell()))
+        if not received:
+            raise ConnectionError("the response ended early")
+        data.write(received)
+    return data.getvalue()
 
 
 def _read_local(path: Path, offset: int, num_bytes: int) -> bytes:

@@ -202,10 +202,9 @@ class SpanStream:
             self._open.remove(piece)
         return np.asarray(tokens)
 
-    def wait_until_idle(self) -> None:
-        """Wait until the background thread has loaded its piece, or has failed."""
-        if self._loading is not None:
-            wait([self._loading])
+    def wait_until_idle(self, timeout_s: float) -> bool:
+        """Wait until the background thread has loaded its piece, or has failed. Return False after a timeout."""
+        return self._loading is None or bool(wait([self._loading], timeout_s).done)
 
     def _wants_piece(self) -> bool:
         open_bytes = sum(piece.text.num_bytes for piece in self._open)
@@ -310,11 +309,11 @@ class BatchStream:
             self._prefetch = None
         return self._read_spans(timeout_s)
 
-    def wait_until_idle(self) -> None:
-        """Wait until no background thread uses the pieces."""
+    def wait_until_idle(self, timeout_s: float) -> bool:
+        """Wait until no background thread uses the pieces. Return False after a timeout."""
         if self._prefetch is not None:
             wait([self._prefetch])
-        self.spans.wait_until_idle()
+        return self.spans.wait_until_idle(timeout_s)
 
     def _read_spans(self, timeout_s: float | None) -> bool:
         """Give each row of the next batch a span, unless it has one. Return False after a timeout."""

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import torch
 
-from spikemesh.errors import InsufficientMemory, SpikemeshError
+from spikemesh.errors import InsufficientMemory, NonFiniteGradient
 
 INITIAL_LOSS_SCALE = 2.0**16
 LOSS_SCALE_GROWTH_STEPS = 2000
@@ -36,14 +36,14 @@ class LossScale:
             self._steps_at_scale = 0
 
     def record_failure(self) -> None:
-        """Note that no scale has helped. Raise `SpikemeshError` if that happens too often."""
+        """Note that no scale has helped. Raise `NonFiniteGradient` if that happens too often."""
         self._non_finite_steps += 1
         if self._non_finite_steps == MAX_NON_FINITE_STEPS:
             if self._is_fp16:
                 hint = "Train in full precision (--precision fp32)."
             else:
                 hint = "Start a run with a lower learning rate."
-            raise SpikemeshError(
+            raise NonFiniteGradient(
                 f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
                 "These batches did not change the weights.",
                 hint=hint,

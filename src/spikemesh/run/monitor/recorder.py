@@ -136,7 +136,7 @@ class Recorder:
     def _logging_errors(self, what: str, level: Level = "debug") -> Iterator[None]:
         try:
             yield
-        except (SpikemeshError, OSError, ValueError, MemoryError) as error:
+        except (SpikemeshError, OSError, ValueError, MemoryError, RuntimeError) as error:
             self._node.events.emit(Notice.failure(Code.RECORDING_FAILED, f"save {what}", error, level=level))
 
 

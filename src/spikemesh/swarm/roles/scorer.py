@@ -84,7 +84,7 @@ class Scorer:
                 with contextlib.suppress(_Stopped):
                     await self._add_point()
                 is_failing = False
-            except (SpikemeshError, OSError, MemoryError) as error:
+            except (SpikemeshError, OSError, MemoryError, RuntimeError) as error:  # torch raises no MemoryError.
                 if not is_failing:  # The cause usually lasts, and one warning is enough.
                     action = "score the model for the validation curve"
                     context.events.emit(Notice.failure(Code.SCORING_FAILED, action, str(error) or "out of memory"))

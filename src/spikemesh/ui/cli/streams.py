@@ -1,18 +1,24 @@
-"""Handle standard streams that are closed, on a full disk, piped to a program that has exited, or not in UTF-8."""
+"""Handle standard streams that are closed, on a full disk, no longer read, or not in UTF-8."""
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import errno
 import io
 import os
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.utils.files.os_errors import from_os_error
+from spikemesh.utils.system.process import wait_interruptibly
 from spikemesh.utils.system.terminal import is_broken_pipe, use_utf8_streams
+
+WRITE_TIMEOUT_S = 2.0
 
 
 class _Stdout(io.TextIOWrapper):
@@ -44,6 +50,57 @@ class _Stdout(io.TextIOWrapper):
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
             error.filename = "standard output"
             raise
+
+
+def write_with_timeout(write: Callable[[], object]) -> Future[object]:
+    """Call `write` in another thread, and wait only briefly, because a full pipe blocks until somebody reads it."""
+    result: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(write())
+        except Exception as error:  # noqa: BLE001 (The caller gets it.)
+            result.set_exception(error)
+
+    _thread.start_new_thread(run, ())  # Unlike `threading`, this takes no lock, so a signal handler may call it.
+    wait([result], WRITE_TIMEOUT_S)
+    return result
+
+
+class NodeOutput:
+    """Prints to stdout, but drops text while nobody reads it, so that the node keeps running. It is thread-safe.
+
+    Args:
+        describe_gap: Returns the line that stands in for dropped text.
+    """
+
+    def __init__(self, describe_gap: Callable[[], str]) -> None:
+        self._describe_gap = describe_gap
+        self._lock = threading.Lock()
+        self._blocked: Future[object] | None = None
+        self._has_gap = False
+
+    def write(self, text: str) -> None:
+        """Print all of `text` or none of it. Raise the `OSError` of this write, or of one that was blocked."""
+        with self._lock:
+            if self._blocked is not None and not self._blocked.done():
+                self._has_gap = True
+                return
+            self.finish()
+            if self._has_gap:
+                text = self._describe_gap() + text
+                self._has_gap = False
+            self._blocked = write_with_timeout(lambda: print(text, end="", flush=True))
+            if self._blocked.done():
+                self.finish()
+
+    def finish(self) -> None:
+        """Wait for the last write, and raise its error. Unlike with a flush, signals are handled meanwhile."""
+        last_write = self._blocked
+        self._blocked = None
+        if last_write is not None:
+            wait_interruptibly(last_write)
+            last_write.result()
 
 
 def discard_output(fd: int) -> None:

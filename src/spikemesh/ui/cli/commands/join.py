@@ -24,6 +24,7 @@ from spikemesh.lm.worker import prepare_training
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import MAX_KEEP_GB, MAX_NICENESS, check_option, encode_dataset, encode_path
 from spikemesh.run.config.parsing import MAX_SEED
+from spikemesh.run.damage import Recovery
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.join import prepare_join, run_node
 from spikemesh.run.stop import watch_for_stop
@@ -39,7 +40,6 @@ from spikemesh.ui.cli.options import (
     MICRO_BATCH_HELP,
     PRECISION_HELP,
     RELAY_HELP,
-    Device,
     Precision,
     check_dashboard_options,
     check_threads,
@@ -49,6 +49,7 @@ from spikemesh.ui.cli.options import (
 )
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
+from spikemesh.ui.cli.streams import write_with_timeout
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.system.process import HANGUP_SIGNAL, signal_main_thread
@@ -132,7 +133,7 @@ def join(
         ),
     ] = None,
     name: Annotated[str | None, _option(COMMON, "Public name under which your work is credited.")] = None,
-    device: Annotated[Device | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.")] = None,
+    device: Annotated[str | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.", metavar="NAME")] = None,
     hours: Annotated[
         str | None, _option(COMMON, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
     ] = None,
@@ -259,6 +260,7 @@ def join(
       spikemesh join https://example.org/my-run
       spikemesh join TICKET --data ./books
       spikemesh join TICKET --hours 22-7 --max-mbit 5
+      spikemesh join TICKET --device cuda:1 --folder second-card
       torchrun --nproc-per-node 2 -m spikemesh join my-run
     """
     options = {
@@ -314,11 +316,12 @@ def join(
         keep_freed_memory()  # This tunes malloc for training, which must be done before the network threads start.
     if dashboard or dashboard_bind:
         url = start_dashboard(context, setup.folder.path, dashboard_bind)
-        print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True)
+        write_with_timeout(lambda: print(f"dashboard {url}", file=sys.stderr if json_lines else sys.stdout, flush=True))
     listener = context.with_resource(print_events(setup.folder, json_lines=json_lines, verbose=verbose, quiet=quiet))
     listeners = [listener]
     if setup.folder.has_genesis and setup.folder.read_genesis().is_public:
         from spikemesh.ui.site.folder import keep_site_current
 
         listeners.append(context.with_resource(keep_site_current(setup.folder, listener)))
-    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=listeners))
+    recovery = Recovery(setup.folder) if ranks is None else None  # An error may have ended the other ranks.
+    shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=listeners, recovery=recovery))

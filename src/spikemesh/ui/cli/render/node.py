@@ -16,9 +16,10 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.announcer import describe_progress
-from spikemesh.run.monitor.event_log import encode_event
+from spikemesh.run.monitor.event_log import LOG_NAME, encode_event
 from spikemesh.swarm.events import Listener
 from spikemesh.ui.cli.render.text import escape_lines, escape_name
+from spikemesh.ui.cli.streams import NodeOutput
 from spikemesh.utils.system.terminal import enable_escapes
 from spikemesh.utils.units import quote_path
 
@@ -74,20 +75,32 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
 
         return listen
 
-    if json_lines:
-        yield lambda event: _write(encode_event(event).decode())
-    elif quiet:
-        yield lambda event: None
-    elif enable_escapes(sys.stdout):
-        with _print_with_status_line(folder) as show:
-            yield filter_events(show)
-    else:
-        yield filter_events(lambda event: _write(_format_event(event, folder) + "\n"))
+    def format_line(event: Notice) -> str:
+        return encode_event(event).decode() if json_lines else _format_event(event, folder) + "\n"
+
+    def print_line(event: Notice) -> None:
+        output.write(format_line(event))
+
+    hint = f"The events are in {LOG_NAME} in the node's folder."
+    gap = Notice.warning(Code.OUTPUT_DROPPED, "some output was dropped, because nothing was reading it", hint=hint)
+    output = NodeOutput(lambda: format_line(gap))
+    try:
+        if json_lines:
+            yield print_line
+        elif quiet:
+            yield lambda event: None
+        elif enable_escapes(sys.stdout):
+            with _print_with_status_line(folder, output) as show:
+                yield filter_events(show)
+        else:
+            yield filter_events(print_line)
+    finally:
+        output.finish()
 
 
 @contextlib.contextmanager
-def _print_with_status_line(folder: RunFolder) -> Iterator[Listener]:
-    line = StatusLine(_write, lambda: shutil.get_terminal_size().columns)
+def _print_with_status_line(folder: RunFolder, output: NodeOutput) -> Iterator[Listener]:
+    line = StatusLine(output.write, lambda: shutil.get_terminal_size().columns)
     started = threading.Event()
     stopped = threading.Event()
 
@@ -139,7 +152,3 @@ def describe_ticket(folder: RunFolder) -> str:
 def _format_event(event: Notice, folder: RunFolder) -> str:
     text = escape_lines(str(event))
     return f"{text}\n{describe_ticket(folder)}" if event.code == Code.NODE_STARTED else text
-
-
-def _write(text: str) -> None:
-    print(text, end="", flush=True)
