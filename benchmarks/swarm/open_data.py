@@ -2,6 +2,7 @@
 
 The parts are:
 
+    estimates  what `init` downloads and estimates for files like those of C4 and the Pile (2 minutes)
     footprint  what `init` and a new worker download, and a worker's cache and memory (4 minutes)
     overlap    how much text 200 emulated workers read twice (4 minutes)
     restarts   how much text a worker repeats after SIGKILL, and after the budget was raised (3 minutes)
@@ -10,8 +11,8 @@ The parts are:
     sharing    how a worker that is three times as fast shares the budget (2 minutes)
     extension  the loss of a finished run whose budget is doubled (12 minutes)
 
-The first five use a loopback stand-in for the Hugging Face Hub. It makes its dataset of the books of the benchmark
-`quality`, which takes a minute the first time, and leaves a file of 2 GB in build/open_data.
+The first six use a loopback stand-in for the Hugging Face Hub. It makes its dataset of the books of the benchmark
+`quality`. Except for `estimates`, that takes a minute the first time, and leaves a file of 2 GB in build/open_data.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pathlib import Path
 from benchmarks import ROOT
 from benchmarks.common.report import Report
 from benchmarks.model.quality_parts.corpora import Books
-from benchmarks.swarm.open_data_parts import nodes, overlap, waiting
+from benchmarks.swarm.open_data_parts import estimates, nodes, overlap, waiting
 from benchmarks.swarm.open_data_parts.hub import MadeUpDataset
 from benchmarks.swarm.support import budget
 
@@ -50,6 +51,7 @@ def measure_extension(report: Report, _: MadeUpDataset) -> None:
 
 
 PARTS: dict[str, Callable[[Report, MadeUpDataset], None]] = {
+    "estimates": estimates.measure_estimates,
     "footprint": nodes.measure_footprint,
     "overlap": overlap.measure_overlap,
     "restarts": nodes.measure_restarts,

@@ -32,12 +32,13 @@ def create(
     *,
     data: str | Path | Sequence[str] | None = None,
     column: str | None = None,
+    accept_data: bool = False,
     name: str | None = None,
     model: str | Path | None = None,
     init_from: str | Path | Run | None = None,
     preset: str | Path | None = None,
     overrides: Mapping[str, object] = {},
-    seed: int = 0,
+    seed: int | None = None,
     tokens: int | str | None = None,
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
@@ -54,11 +55,12 @@ def create(
 
     Args:
         folder: The folder for your node, the first of the run. It must be new or empty.
-        data: `"hf:OWNER/NAME[:CONFIG]"`, or URLs, which all workers then stream. If it is a local file or folder, only
-            your node trains on it, and other workers bring their own. A sample of it gives the tokenizer, the initial
-            firing thresholds and the validation set. None uses the source code of Python's standard library. A warning
-            is logged if the text is too small to fill half of the vocabulary.
+        data: `"hf:OWNER/NAME[:CONFIG[:SPLIT]]"`, or URLs, which all workers then stream. If it is a local file or
+            folder, only your node trains on it, and other workers bring their own. A sample of it gives the tokenizer,
+            the initial firing thresholds and the validation set. None uses the source code of Python's standard
+            library. A warning is logged if the text is too small to fill half of the vocabulary.
         column: The column of a table that holds the text or the chat turns. The default is `"text"`.
+        accept_data: Whether to use `data` although it looks like a mistake, such as a list of URLs.
         name: A human-readable name for the run. The default is that of the run in `init_from`, or `"spikemesh"`.
         model: The model to train: `"hf:OWNER/NAME"` or a local folder of Hugging Face transformers, a Python file that
             defines a `Family`, or the name of an installed one. The default is the spiking model.
@@ -69,7 +71,7 @@ def create(
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
-        seed: The random seed of the initial weights.
+        seed: The random seed of new initial weights. The default is 0.
         tokens: The run's budget: the number of tokens that all workers together train on, such as `500_000` or
             `"25B"`. The default is the preset's, or the one that the run in `init_from` started with. You can change it
             later with `Run.steer`.
@@ -87,8 +89,8 @@ def create(
     Raises:
         TicketError: If `folder` already contains a run or other files.
         TransportError: If a bucket cannot be written. No run is created.
-        DataError: If `data` cannot be read as text.
-        ValueError: If the preset, an override, the budget or the seed is invalid.
+        DataError: If `data` cannot be read as text, or looks like a mistake.
+        ValueError: If an argument is invalid, or would have no effect.
 
     Example:
         >>> import spikemesh
@@ -110,7 +112,8 @@ def create(
 
     if name is not None:
         check_run_name(name)
-    check_seed(seed)
+    if seed is not None:
+        check_seed(seed)
     location = None if data is None else join_locations(data)
     check_dataset_exists(location)
     check_dataset_exists(eval_data)
@@ -120,6 +123,7 @@ def create(
         init_from=init_from.path if isinstance(init_from, Run) else _to_path(init_from),
         data=location,
         column=column,
+        accept_data=accept_data,
         eval_data=None if eval_data is None else str(eval_data),
         preset=preset,
         overrides=with_budget(overrides, None if tokens is None else parse_tokens(tokens)),
@@ -201,7 +205,8 @@ def join(
         train: True (the default) uses the built-in training loop. With False, the node only stores and forwards the
             updates of others. To use your own model or training loop, see `attach`.
         threads: The number of CPU threads for training. The default, 0, lets torch decide.
-        device: `"cpu"`, `"cuda"` or `"mps"`. The default, `"auto"`, uses a GPU unless the model is small.
+        device: `"cpu"`, `"cuda"`, `"mps"`, or a card such as `"cuda:1"`, which hides the others from this process.
+            The default, `"auto"`, uses a GPU unless the model is small.
         precision: The number format of matrix products: `"fp32"`, `"bf16"` or `"fp16"`. The default is `"auto"`.
         micro_batch: The number of sequences per forward pass. The default, 0, uses as many as fit in memory.
         bind: The `ip:port` to listen on. Port 0 picks a free port. The default is `"0.0.0.0:0"`.

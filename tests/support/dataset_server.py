@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from mmap import mmap
-from typing import Any, NamedTuple
+from itertools import accumulate
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import unquote, urlsplit
 
 REPO = "owner/name"
@@ -20,8 +21,32 @@ MAINTENANCE_PAGE = 200
 HANG_UP = -1
 """As the result of `DatasetServer.fail`, this closes the connection without a response."""
 
-Content = bytes | mmap
-"""The content of a file. A large one is mapped from the disk."""
+
+class Content(Protocol):
+    """The bytes of a file. A large one is mapped from the disk, or is a `VirtualFile`."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> bytes: ...
+
+
+class VirtualFile:
+    """A large file of a few blocks that repeat. gzip and zstd both allow compressed blocks to be concatenated."""
+
+    def __init__(self, blocks: Sequence[bytes]) -> None:
+        self.blocks = blocks
+        self.starts = [0, *accumulate(map(len, blocks))]
+
+    def __len__(self) -> int:
+        return self.starts[-1]
+
+    def __getitem__(self, part: slice, /) -> bytes:
+        start, stop, _ = part.indices(len(self))
+        chunks = []
+        for number in range(bisect_right(self.starts, start) - 1, bisect_left(self.starts, stop)):
+            offset = self.starts[number]
+            chunks.append(self.blocks[number][max(0, start - offset) : stop - offset])
+        return b"".join(chunks)
 
 
 class Request(NamedTuple):

@@ -141,7 +141,7 @@ def create_run(
 def check_new_model(folder: RunFolder, preset: Preset, *, public: bool) -> None:
     """Raise those errors of `create_run` that need no dataset, because sampling one can take minutes."""
     family = preset.family
-    _check_round_length(preset, public=public)
+    check_round_length(preset, public=public)
     _check_tokenizer_library(family)
     _check_files_fit(family)
     with explain_errors(family.name):
@@ -205,7 +205,7 @@ def create_run_from_weights(
     Without a `dataset`, each worker must bring its own text, and the run has no validation set.
     """
     folder.require_new()
-    _check_round_length(preset, public=public)
+    check_round_length(preset, public=public)
     _check_capacity(folder, preset, node_options)
     from spikemesh.lm.checks import check_family
 
@@ -222,7 +222,8 @@ def create_run_from_weights(
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
 
 
-def _check_round_length(preset: Preset, *, public: bool) -> None:
+def check_round_length(preset: Preset, *, public: bool) -> None:
+    """Raise `ValueError` if a private run sets the length of guests' rounds."""
     if preset.outer.round_s and not public:
         raise ValueError(
             "outer.round_s sets the rounds of guests, and a private run has none. Make the run public, or set "

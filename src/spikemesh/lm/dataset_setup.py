@@ -13,8 +13,7 @@ from blake3 import blake3
 from spikemesh.lm.data import Corpus, TokenizedText, take_spaced_pieces
 from spikemesh.lm.data.documents import find_spaced_slices
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
-from spikemesh.lm.data.formats import MAX_SEGMENT_BYTES
-from spikemesh.lm.data.http import Forbidden, PrivateAddress
+from spikemesh.lm.data.http import BlockedBySettings, Forbidden, PrivateAddress
 from spikemesh.lm.data.listing import Excluded, Folder, Listing
 from spikemesh.lm.data.reader import compute_key
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
@@ -38,8 +37,6 @@ MIN_BYTES_PER_TOKEN = 1.3
 """Warn below this. Text in the language of a tokenizer has more than 2 bytes per token, and another script has 1."""
 MIN_JUDGED_MERGES = 200
 """A tokenizer with fewer merges has short tokens on any text, so these say nothing about a worker's text."""
-
-UNSPLITTABLE_SUFFIXES = (".gz", ".zst", ".zstd", ".arrow")
 
 
 class NewDataset(NamedTuple):
@@ -93,6 +90,8 @@ def choose_founder_options(location: str | Path, listing: Listing) -> dict[str, 
         except PrivateAddress:
             permissions = Permissions(private_addresses=True, hub_repo=permissions.hub_repo)
             options["allow-private-addresses"] = True
+        except BlockedBySettings:  # This concerns only this machine, and is no reason for any permission.
+            return options
         except Forbidden:
             if permissions.hub_repo:
                 raise
@@ -115,15 +114,6 @@ def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> It
         text = "the dataset needs a login, so each worker needs access to it. The run's validation set quotes it"
         hint = f"Tell the workers to allow the use of their tokens (--hub-token-for {options['hub-token-for']})."
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
-    unsplittable = [file for file in listing.train if file.path.lower().endswith(UNSPLITTABLE_SUFFIXES)]
-    largest = max((file.num_bytes for file in unsplittable), default=0)
-    if largest > MAX_SEGMENT_BYTES:
-        yield Notice.warning(
-            Code.DATASET_HARD_TO_STREAM,
-            f"the dataset has files of up to {format_bytes(largest)} that can be read only from their start. A worker "
-            "may download a whole file before its first step, and will download some parts several times",
-            hint="If the dataset also exists as Parquet, use that instead.",
-        )
 
 
 def describe_corpus(corpus: Corpus) -> Notice:

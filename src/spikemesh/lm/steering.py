@@ -13,7 +13,7 @@ from spikemesh.errors import DataError, SpikemeshError, StoreError, StoreFull, j
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, Folder
 from spikemesh.lm.data.stream import Position
-from spikemesh.lm.dataset import DATASET_ERRORS, ReplacedDataset, encode_replaced_dataset
+from spikemesh.lm.dataset import DATASET_ERRORS, ReplacedDataset, encode_replaced_dataset, read_run_dataset
 from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
 from spikemesh.lm.dataset_setup import choose_founder_options, describe_tokens, find_dataset_warnings
 from spikemesh.lm.presets import apply_settings
@@ -71,7 +71,11 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
     if config.with_options(permissions) != config:
         text = "this node and all sealers need that option too, or they can neither train nor screen on the dataset"
         notices.append(Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint="Start them again with it."))
-    if config.data or config.eval_data:
+    if read_run_dataset(genesis).source is None:
+        text = "workers that have brought their own text keep it, and this run has required that so far"
+        hint = "To follow, each of them must run `spikemesh config FOLDER --unset data`, and start again."
+        notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))
+    if genesis.is_public and (config.data or config.eval_data):
         text = "this node keeps its own text. A sealer rejects honest work if that does not resemble the new dataset"
         hint = "If it does not, change or unset the options `data` and `eval-data` on each sealer (`spikemesh config`)."
         notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))

@@ -111,8 +111,8 @@ class TrainingSetup:
         from spikemesh.lm.plan.usage import estimate_run_usage
 
         assert self.plan is not None and self.dataset is not None
-        own_listing = self.dataset.listing if self.config.data else None
-        return estimate_run_usage(genesis, settings, self.plan, own_listing, num_threads=self.config.threads)
+        own_dataset = self.dataset.estimate if self.config.data else None
+        return estimate_run_usage(genesis, settings, self.plan, own_dataset, num_threads=self.config.threads)
 
     async def make_worker(self, session: NodeSession) -> Worker:
         return await make_worker(session, self)

@@ -14,6 +14,7 @@ import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,13 +24,14 @@ from blake3 import blake3
 from spikemesh.diloco.rounds.worker import ReaderStatus
 from spikemesh.errors import DataError, StoreError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_pieces
+from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.formats import check_packages
-from spikemesh.lm.data.listing import PIECE_BYTES, Folder, Listing
+from spikemesh.lm.data.listing import Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
-from spikemesh.lm.data.pieces import MAX_CACHE_BYTES, PieceCache
+from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
-from spikemesh.lm.data.stream import MIX_BYTES, Position
+from spikemesh.lm.data.stream import Position
 from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.dataset_setup import describe_corpus, sanitize_name
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
@@ -52,8 +54,9 @@ HELD_OUT_PASSAGE_BYTES = 8192
 MAX_FINGERPRINT_FILES = 256
 PREFIX_BYTES = 4096
 
-START_BYTES = MIX_BYTES + 2 * PIECE_BYTES
-"""About what a worker downloads before it has read anything: its open pieces, and the next one."""
+MAX_TRAFFIC_RATIO = 2
+MIN_REPORTED_TRAFFIC_BYTES = 100_000_000
+"""Warn if the download is this many times its estimate. The last segment of a compressed file costs nearly that."""
 
 MAX_CHECK_ATTEMPTS = 3
 """The attempts to find out whether a node may read the run's dataset. It continues even if they all fail."""
@@ -115,6 +118,10 @@ class WorkerDataset:
     def is_remote(self) -> bool:
         return not isinstance(self.listing.origin, Folder)
 
+    @cached_property
+    def estimate(self) -> DatasetEstimate:
+        return estimate_dataset(self.listing, bound_text_bytes(self.listing, self.num_bytes))
+
     def open_files(self, retrier: Retrier) -> DatasetFiles:
         return DatasetFiles(self.listing, retrier, self.permissions)
 
@@ -128,13 +135,13 @@ class WorkerDataset:
         lines = [f"training on {self.name}, which has about {format_bytes(self.num_bytes)} of text"]
         download_bytes = 0
         if self.is_remote:
-            download_bytes = round(1e6 * bytes_per_token * self.listing.num_bytes / self.num_bytes)
+            download_bytes = round(1e6 * bytes_per_token * self.estimate.download_per_text_byte)
             files = f"{format_count(len(self.listing.train), 'file')} ({format_bytes(self.listing.num_bytes)})"
-            cache = format_bytes(min(MAX_CACHE_BYTES, self.num_bytes))
+            cache = format_bytes(self.estimate.cache_bytes)
             lines.append(f"of its {files}, this node downloads only the parts that it trains on")
-            start = format_bytes(min(START_BYTES, self.listing.num_bytes))
+            start = format_bytes(self.estimate.start_bytes)
             lines.append(f"that is about {start} to start, and {format_bytes(download_bytes)} per million tokens")
-            lines.append(f"it keeps up to {cache} of text")
+            lines.append(f"it keeps up to about {cache} of text")
         return Notice.info(
             Code.TRAINING_STARTED,
             lines,
@@ -292,7 +299,7 @@ class OpenDataset:
     def get_status(self, wait_s: float) -> ReaderStatus:
         """Return the reader's state, given for how long the trainer has been waiting for it. Any thread may call it."""
         outage = self._files.retrier.outage
-        notices = list(self._describe_skipped())
+        notices = [*self._describe_skipped(), *self._describe_high_traffic()]
         if outage is not None:
             text = f"cannot read {self.dataset.name}: {outage.problem}"
             hint = join_sentences(outage.hint, "The node keeps trying, and trains on what it has.")
@@ -306,6 +313,23 @@ class OpenDataset:
         num_downloaded_bytes = self._files.num_read_bytes if self.dataset.is_remote else 0
         statistics = DatasetStatistics(name=self.dataset.name, num_bytes=self.dataset.num_bytes)
         return ReaderStatus(wait_reason, tuple(notices), num_downloaded_bytes, statistics)
+
+    def _describe_high_traffic(self) -> Iterator[Notice]:
+        """Compare the download with the estimate that the user has seen, which rests on the admin's word."""
+        num_bytes = self._files.num_read_bytes
+        if not self.dataset.is_remote or num_bytes < MIN_REPORTED_TRAFFIC_BYTES:
+            return
+        estimate = self.dataset.estimate
+        expected_bytes = round(estimate.estimate_download_bytes(self.pieces.num_decoded_bytes, with_start=True))
+        if num_bytes > MAX_TRAFFIC_RATIO * expected_bytes:
+            yield Notice.warning(
+                Code.DATASET_TRAFFIC_HIGH,
+                f"the dataset needs far more traffic than was announced: this node has downloaded "
+                f"{format_bytes(num_bytes)} of it, instead of about {format_bytes(expected_bytes)}",
+                hint="If your traffic is limited, run `spikemesh stop`, and tell the run's admin.",
+                num_bytes=num_bytes,
+                expected_bytes=expected_bytes,
+            )
 
     def _describe_skipped(self) -> Iterator[Notice]:
         skipped = self.pieces.reader.skipped

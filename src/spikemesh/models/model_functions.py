@@ -6,8 +6,6 @@ text, and for the spiking model a *raster* that shows which neurons fired at eac
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
@@ -25,9 +23,10 @@ from spikemesh.models.spiking.inference.shading import shade_events, spread_indi
 from spikemesh.notices import Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.usage import Costs
-from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.model_functions import DatasetRequest, ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
 from spikemesh.swarm.crdt import Genesis, Roster
+from spikemesh.utils.system.cards import select_card
 from spikemesh.utils.units import BITS_PER_BYTE
 
 NUM_BYTES = 240
@@ -86,12 +85,10 @@ def _generate(genesis: Genesis, theta: npt.NDArray[np.float32], *, seed: int) ->
 # The next two modules are slow to import, and only a few of the admin's commands need them.
 
 
-def _describe_new_dataset(
-    genesis: Genesis, config: NodeConfig, location: str | Path, column: str
-) -> tuple[bytes, list[Notice]]:
+def _describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetRequest) -> tuple[bytes, list[Notice]]:
     from spikemesh.lm.steering import describe_new_dataset
 
-    return describe_new_dataset(genesis, config, location, column)
+    return describe_new_dataset(genesis, config, request)
 
 
 def _estimate_typical_costs(roster: Roster) -> Costs:
@@ -103,6 +100,7 @@ def _estimate_typical_costs(roster: Roster) -> Costs:
 LANGUAGE_MODEL = ModelFunctions(
     applies_to=has_family,
     loss_unit=BITS_PER_BYTE,
+    select_card=select_card,
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
     make_scorer=make_scorer,

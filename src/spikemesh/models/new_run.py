@@ -18,6 +18,7 @@ from spikemesh.diloco.attached_run import continue_attached_run, is_attached_sou
 from spikemesh.lm.create import TokenizerFit, check_new_model, count_sample_bytes, create_run, create_run_from_weights
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN
+from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
 from spikemesh.lm.dataset_setup import (
     choose_founder_options,
     describe_corpus,
@@ -26,6 +27,7 @@ from spikemesh.lm.dataset_setup import (
     make_run_dataset,
 )
 from spikemesh.lm.evaluator import make_eval_options
+from spikemesh.lm.plan.planner import estimate_bytes_per_token
 from spikemesh.lm.presets import (
     DEFAULT_PRESET,
     PRESET_NAMES,
@@ -36,13 +38,17 @@ from spikemesh.lm.registry import DEFAULT_FAMILY, load_chosen_family, remember_f
 from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.inheritance import PretrainedModel, inherit_options, load_inherited_corpus
 from spikemesh.models.loading import find_source_run
+from spikemesh.models.transformers.family import TransformersFamily
 from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
+from spikemesh.run.config.node_config import decode_dataset
 from spikemesh.run.config.site_config import read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.progress import SILENT, Progress
 
 DEFAULT_NAME = "spikemesh"
+
+UNUSED_SEED = "a seed (--seed) has no effect, because the run starts from trained weights"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,10 +60,11 @@ class RunRequest:
     init_from: Path | None
     data: str | None
     column: str | None
+    accept_data: bool
     eval_data: str | None
     preset: str | Path | None
     overrides: Mapping[str, object]
-    seed: int
+    seed: int | None
     buckets: Sequence[str]
     relay: str | None
     public: bool | None
@@ -91,6 +98,14 @@ def choose_model(model: str | None, preset: str | Path | None, overrides: Mappin
     return load_preset(preset, overrides, family_class)
 
 
+def refuse_unused_overrides(configs: Preset, overrides: Mapping[str, object]) -> None:
+    """Raise `ValueError` if the user has set a value that another value turns off."""
+    if "train.muon_step_rms" in overrides and configs.train.optimizer != "muon":
+        raise ValueError("train.muon_step_rms has no effect without train.optimizer=muon")
+    if "train.min_lr_ratio" in overrides and configs.train.decay_ratio == 0:
+        raise ValueError("train.min_lr_ratio has no effect with train.decay_ratio=0")
+
+
 def create_requested_run(
     folder: RunFolder,
     request: RunRequest,
@@ -108,11 +123,15 @@ def create_requested_run(
     Returns:
         What the run has inherited, if it continues from a trained model.
     """
+    if request.accept_data and request.data is None:
+        raise ValueError("accepting a dataset (--accept-data) has no effect without one (--data)")
     source = request.init_from
     old_folder = None
     if source is not None:
         if request.model is not None:
             raise ValueError(f"a run that continues {source} keeps its model, so pass only one of --from and --model")
+        if request.seed is not None:
+            raise ValueError(UNUSED_SEED)
         old_folder = find_source_run(source)
     folder.require_new()
     network: dict[str, object] = {"bucket": request.buckets}
@@ -138,16 +157,18 @@ def create_requested_run(
     ancestry = None if earlier is None else earlier.make_ancestry()
     site = read_site_config(old_folder.path) if public and old_folder is not None else None
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
+    refuse_unused_overrides(model.configs, request.overrides)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
     column = str(options.get("column", DEFAULT_COLUMN))
     chat_template = model.configs.family.chat_template
     corpus = None
     if request.data is not None:
         corpus = Corpus.load(request.data, column=column, chat_template=chat_template, progress=progress)
-        options |= _examine_dataset(request.data, corpus, on_notice)
+        options |= _examine_dataset(request, corpus, model.configs, on_notice)
     elif "data" in options:
         corpus = load_inherited_corpus(source, str(options["data"]), column, chat_template, progress)
         on_notice(describe_corpus(corpus))
+    _refuse_unused_column(request.column, corpus, options)
     dataset = earlier.inherit_dataset() if earlier is not None and request.data is None else None
     if corpus is not None:
         on_notice(describe_tokens(TokenizedText(corpus.train_text, model.configs.family.tokenizer)))
@@ -168,10 +189,29 @@ def create_requested_run(
     return Inheritance(options, model.preset)
 
 
-def _examine_dataset(location: str, corpus: Corpus, on_notice: Callable[[Notice], None]) -> dict[str, object]:
+def _refuse_unused_column(column: str | None, corpus: Corpus | None, options: Mapping[str, object]) -> None:
+    """Raise `ValueError` if the user has named a column, but neither the dataset nor `eval-data` has a table."""
+    if column is None or (corpus is not None and corpus.has_tables):
+        return
+    eval_data = options.get("eval-data")
+    if not eval_data or not Corpus.load(decode_dataset(str(eval_data)), column=column).has_tables:
+        raise ValueError(UNUSED_COLUMN)
+
+
+def _examine_dataset(
+    request: RunRequest, corpus: Corpus, configs: Preset, on_notice: Callable[[Notice], None]
+) -> dict[str, object]:
     """Report on the dataset that the user has named, and return the options with which the founder's node reads it."""
-    on_notice(describe_corpus(corpus))
-    options = choose_founder_options(location, corpus.listing)
+    assert request.data is not None
+    notices = review_dataset(
+        corpus,
+        num_tokens=configs.train.budget_tokens,
+        bytes_per_token=estimate_bytes_per_token(configs.family.vocab_size),  # The tokenizer may not exist yet.
+        accept=request.accept_data,
+    )
+    for notice in notices:
+        on_notice(notice)
+    options = choose_founder_options(request.data, corpus.listing)
     for warning in find_dataset_warnings(corpus.listing, options):
         on_notice(warning)
     return options
@@ -184,8 +224,11 @@ def _create_from_scratch(
     progress: Progress,
     on_notice: Callable[[Notice], None],
 ) -> TokenizerFit:
-    column = request.column or DEFAULT_COLUMN
+    column = DEFAULT_COLUMN if request.column is None else request.column
     configs = choose_model(request.model, request.preset, request.overrides)
+    refuse_unused_overrides(configs, request.overrides)
+    if request.seed is not None and isinstance(configs.family, TransformersFamily) and configs.model.pretrained:
+        raise ValueError(UNUSED_SEED)
     check_new_model(folder, configs, public=bool(request.public))
     options = {**make_eval_options(request.eval_data, column), **network}
     corpus = None
@@ -197,13 +240,14 @@ def _create_from_scratch(
             chat_template=configs.family.chat_template,
             progress=progress,
         )
-        options |= _examine_dataset(request.data, corpus, on_notice)
+        options |= _examine_dataset(request, corpus, configs, on_notice)
+    _refuse_unused_column(request.column, corpus, options)
     fit = create_run(
         folder,
         data=corpus,
         name=request.name or DEFAULT_NAME,
         preset=configs,
-        seed=request.seed,
+        seed=request.seed or 0,
         node_options=options,
         public=bool(request.public),
         progress=progress,

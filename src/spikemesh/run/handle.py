@@ -31,7 +31,7 @@ from spikemesh.run.admin.steering import RunSettings, count_step_tokens, find_ro
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.model_functions import DatasetRequest, ModelFunctions
 from spikemesh.run.monitor.statistics import NodeStatistics, ValidationPoint, describe_curve
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
@@ -265,7 +265,8 @@ class Run:
         round_s: float | None = None,
         round_steps: int | None = None,
         data: str | Path | None = None,
-        column: str = "text",
+        column: str | None = None,
+        accept_data: bool = False,
         dry_run: bool = False,
     ) -> Outcome:
         """Change settings with one decision. Workers follow without a restart, even if they have finished.
@@ -277,12 +278,13 @@ class Run:
             round_steps: The number of steps in a member's round.
             data: A dataset on the Hub or at URLs. The tokenizer and the validation set stay, and a worker that has
                 brought its own data keeps that.
-            column: The column of that dataset's tables that holds the text.
+            column: The column of that dataset's tables that holds the text. The default is `"text"`.
+            accept_data: Whether to use `data` although it looks like a mistake, such as a list of URLs.
             dry_run: Only return what would happen.
 
         Raises:
             ValueError: If no setting is given, or if a value is out of range.
-            DataError: If the dataset is unusable or local.
+            DataError: If the dataset is unusable or local, or looks like a mistake.
 
         Example:
             >>> import spikemesh
@@ -304,7 +306,11 @@ class Run:
             describe = self._model.for_run(genesis).describe_new_dataset
             if describe is None:
                 raise ModelMismatch("this run has no dataset, because each worker's own script chooses its data.")
-            description, notices = describe(genesis, self._folder.read_config(), data, column)
+            current = self.settings()
+            budget_tokens = changes.budget_tokens or current.budget_tokens or 0
+            remaining_tokens = max(0, budget_tokens - current.num_tokens)
+            request = DatasetRequest(data, column, remaining_tokens, accept_data)
+            description, notices = describe(genesis, self._folder.read_config(), request)
             changes = replace(changes, dataset=description)
         if changes == UNCHANGED:
             raise ValueError("expected at least one setting to change")

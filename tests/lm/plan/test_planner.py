@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
+from gzip import compress
 from pathlib import Path
 
 import numpy as np
@@ -97,7 +98,7 @@ def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None
 
 
 def test_large_gzip_files_are_downloaded_repeatedly_and_small_datasets_once() -> None:
-    gzip = estimate_dataset(Listing(origin=Web(), column="", train=(DataFile("a.jsonl.gz", 320 * 10**6),)))
+    gzip = estimate_dataset(Listing(origin=Web(), column="", train=(DataFile("a.jsonl.gz", 320 * 10**6),)), 864e6)
     assert gzip.estimate_download_bytes(2 * gzip.train_bytes) == 2 * 3 * gzip.file_bytes
     small = estimate_plain_dataset(10**8)
     assert small.estimate_download_bytes(5 * small.train_bytes) == small.cache_bytes == 10**8
@@ -146,8 +147,8 @@ def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
 @pytest.mark.parametrize(("name", "device", "tokens_per_s"), [("nano", "cpu", 13_000), ("10b", "cuda", 2400)])
 def test_the_plan_and_a_new_node_share_one_rule_of_thumb(name: str, device: str, tokens_per_s: int) -> None:
     family, train, _ = load_preset(name)
-    listing = Listing(origin=Web(), column="", train=(DataFile("a.txt", 10**9),))
-    usage = estimate_usage(family, train, DevicePlan(device=device, micro_batch=1), listing, num_threads=4)
+    dataset = estimate_plain_dataset(10**9)
+    usage = estimate_usage(family, train, DevicePlan(device=device, micro_batch=1), dataset, num_threads=4)
     speed = plan(name).inputs[0]
     assert speed.value == usage.tokens_per_s == tokens_per_s
     assert "rule of thumb" in speed.note
@@ -295,11 +296,11 @@ def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     assert run(*command, "--sealers", "3")[0] == 2
 
 
-def test_command_lists_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_command_measures_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
     (tmp_path / "a.txt").write_text("a" * 1000)
-    (tmp_path / "b.txt.gz").write_bytes(bytes(1000))  # It is never opened.
+    (tmp_path / "b.txt.gz").write_bytes(compress(b"b" * 3000))
     result = json.loads(run("plan", "--preset", "tiny", "--tokens", "1M", "--data", tmp_path, "--json")[1])
-    assert 2000 == result["scenario"]["dataset"]["file_bytes"] < result["scenario"]["dataset"]["train_bytes"]
+    assert result["scenario"]["dataset"]["file_bytes"] < result["scenario"]["dataset"]["train_bytes"] == 0.95 * 4000
     assert result["data_traffic_bytes"] == 0 and result["repeated_fraction"] > 0.99
 
 

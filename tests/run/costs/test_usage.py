@@ -20,6 +20,7 @@ from spikemesh.run.costs.usage import GOSSIP_BYTES_PER_DAY, describe_usage
 from spikemesh.swarm.crdt import Settings
 
 LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
+DATASET = estimate_dataset(LISTING, 1.7 * LISTING.num_bytes)
 
 
 @pytest.mark.parametrize(
@@ -42,12 +43,12 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_SEALERS))
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
-    usage = estimate_usage(preset.family, preset.train, device, LISTING, num_threads=0)
+    usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0)
     notice = describe_usage(Path("node"), roster, config, usage)
     scenario = Scenario(
         num_workers=num_workers,
         mbit=100,
-        dataset=estimate_dataset(LISTING),
+        dataset=DATASET,
         tokens_per_s=usage.tokens_per_s,
         keep_gb=config.keep_gb,
         restore_gb=config.restore_gb,

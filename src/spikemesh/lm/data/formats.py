@@ -19,9 +19,12 @@ import io
 import math
 import os
 import re
+from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from importlib.util import find_spec
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from typing import IO, Any, cast
 
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
@@ -72,33 +75,57 @@ LARGE_READ_BYTES = 4 << 20
 BATCH_ROWS = 256
 
 
-def iter_rows(file: RangeFile, name: str, offsets: range, column: str) -> Iterator[Row]:
+@dataclass
+class Survey:
+    """Asks `iter_rows` for a sample of a file, and receives what it finds out.
+
+    Attributes:
+        windows: Disjoint ranges of bytes. About as many bytes are decoded, as close to them as is cheap.
+        num_covered_bytes: How much of the file the rows of those windows stand for. It grows before they are yielded.
+        is_table: Whether the file has columns. This is also set if there are no windows.
+    """
+
+    windows: Sequence[range] = ()
+    num_covered_bytes: float = 0
+    is_table: bool = False
+
+    @property
+    def num_window_bytes(self) -> int:
+        return sum(map(len, self.windows))
+
+
+def iter_rows(file: RangeFile, name: str, offsets: range, column: str, survey: Survey | None = None) -> Iterator[Row]:
     """Yield the documents of the segments that start at `offsets`.
 
     Args:
         name: The file's name. Its extension helps to tell JSON from plain text. Otherwise the content decides.
         column: The column of a table that holds the text.
+        survey: If it has windows, they replace `offsets`.
 
     Raises:
         DataError: If the rest of the range cannot be used. The message has only the reason, and not the file's name.
         MissingPackage: If the format needs pyarrow, and that is not installed.
     """
+    survey = survey or Survey()
     head = file.read_at(0, SAMPLE_BYTES)
     suffix = get_suffix(name)
     check_table_format(suffix, head)
     try:
         if head.startswith(PARQUET_MAGIC):
-            yield from _iter_parquet(file, offsets, column)
+            yield from _iter_parquet(file, offsets, column, survey)
         elif head.startswith((GZIP_MAGIC, *ZSTD_MAGICS, ARROW_STREAM_MAGIC)) or find_bom_encoding(head):
-            yield from _iter_from_start(file, head, suffix, offsets, column)
+            yield from _iter_from_start(file, head, suffix, offsets, column, survey)
         else:
             check_text(head)
             if not is_json(suffix, head):
-                yield from _iter_plain_text(file, offsets)
+                yield from _iter_plain_text(file, offsets, survey)
             elif has_json_lines(suffix, head):
-                yield from _iter_json_lines_at(file, offsets, column)
+                survey.is_table = True
+                for window in survey.windows or [offsets]:
+                    survey.num_covered_bytes += len(window)
+                    yield from _iter_json_lines_at(file, window, column)
             else:
-                yield from _iter_from_start(file, head, suffix, offsets, column)
+                yield from _iter_from_start(file, head, suffix, offsets, column, survey)
     except (SpikemeshError, Stopped):
         raise
     except Exception as error:  # A damaged file can make pyarrow raise almost any of the built-in exceptions.
@@ -136,9 +163,14 @@ def widen_to_large_segments(offsets: range, file_bytes: int) -> range:
     return range(file_bytes * segments.start // num_segments, file_bytes * segments.stop // num_segments)
 
 
-def _iter_plain_text(file: RangeFile, offsets: range) -> Iterator[Row]:
+def _iter_plain_text(file: RangeFile, offsets: range, survey: Survey) -> Iterator[Row]:
     first = math.ceil(offsets.start / TEXT_SEGMENT_BYTES) * TEXT_SEGMENT_BYTES
-    for offset in range(first, offsets.stop, TEXT_SEGMENT_BYTES):
+    starts = list(range(first, offsets.stop, TEXT_SEGMENT_BYTES))
+    if survey.windows:  # A sample has whole segments, so that its documents are those of the workers.
+        places = [place for window in survey.windows for place in window[::TEXT_SEGMENT_BYTES]]
+        starts = [place - place % TEXT_SEGMENT_BYTES for place in places]
+    for offset in dict.fromkeys(starts):
+        survey.num_covered_bytes += min(TEXT_SEGMENT_BYTES, file.num_bytes - offset)
         data = file.read_at(offset, TEXT_SEGMENT_BYTES + MAX_LINE_REST_BYTES)
         start = _find_segment_end(data, 0) if offset else 0
         yield from _split_documents(data[start : _find_segment_end(data, TEXT_SEGMENT_BYTES)])
@@ -185,15 +217,21 @@ def _iter_json_lines_at(file: RangeFile, offsets: range, column: str) -> Iterato
         rest = stream.readline(READ_BYTES)
         is_at_line_start = rest.endswith(b"\n") or not rest
     yield from iter_json_lines(stream, column, stream.tell(), offsets.stop)
+    stream.detach()  # It would close the file, of which a sample reads further windows.
 
 
-def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, column: str) -> Iterator[Row]:
+def _iter_from_start(
+    file: RangeFile, head: bytes, suffix: str, offsets: range, column: str, survey: Survey
+) -> Iterator[Row]:
     """Read a file that can be decoded only from its start. A row belongs to the offset that decoding has reached."""
+    if survey.windows:
+        yield from _sample_start(file, head, suffix, column, survey)
+        return
     owned = widen_to_large_segments(offsets, file.num_bytes)
     if not owned:
         return
     source = io.BufferedReader(file, LARGE_READ_BYTES)
-    for row in _iter_stream(source, head, suffix, column):
+    for row in _iter_stream(source, head, suffix, column, survey):
         last_offset = source.tell() - 1
         if last_offset >= owned.stop:
             return
@@ -201,8 +239,21 @@ def _iter_from_start(file: RangeFile, head: bytes, suffix: str, offsets: range, 
             yield row
 
 
-def _iter_stream(source: IO[bytes], head: bytes, suffix: str, column: str) -> Iterator[Row]:
+def _sample_start(file: RangeFile, head: bytes, suffix: str, column: str, survey: Survey) -> Iterator[Row]:
+    """Decode as much of a file's start as all of its windows have, and at least one row."""
+    source = io.BufferedReader(file, READ_BYTES)
+    num_wanted_bytes = survey.num_window_bytes
+    for row in _iter_stream(source, head, suffix, column, survey):
+        # Decoders read ahead. Only when one reads again have the rows so far used up what it had read before.
+        if source.tell() > survey.num_covered_bytes >= num_wanted_bytes:
+            return
+        survey.num_covered_bytes = source.tell()
+        yield row
+
+
+def _iter_stream(source: IO[bytes], head: bytes, suffix: str, column: str, survey: Survey) -> Iterator[Row]:
     if head.startswith(ARROW_STREAM_MAGIC):
+        survey.is_table = True
         batches = _import_pyarrow("an Arrow file").ipc.open_stream(source)
         yield from iter_batch_rows(batches, column)
         return
@@ -213,7 +264,8 @@ def _iter_stream(source: IO[bytes], head: bytes, suffix: str, column: str) -> It
     stream = io.BufferedReader(_Utf8Stream(source), SAMPLE_BYTES)
     head = stream.peek()
     check_text(head)
-    if not is_json(suffix, head):
+    survey.is_table = is_json(suffix, head)
+    if not survey.is_table:
         yield from _iter_streamed_text(stream)
     elif has_json_lines(suffix, head):
         yield from iter_json_lines(stream, column)
@@ -242,12 +294,14 @@ class _Utf8Stream(io.RawIOBase):
         return True
 
 
-def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]:
+def _iter_parquet(file: RangeFile, offsets: range, column: str, survey: Survey) -> Iterator[Row]:
     _import_pyarrow("a Parquet file")
     from pyarrow import parquet
 
     # Without `pre_buffer`, pyarrow reads a row group in blocks, and only as far as it is needed.
-    table = parquet.ParquetFile(file, buffer_size=LARGE_READ_BYTES, pre_buffer=False)
+    buffer_bytes = READ_BYTES if survey.windows else LARGE_READ_BYTES
+    survey.is_table = True
+    table = parquet.ParquetFile(file, buffer_size=buffer_bytes, pre_buffer=False)
     groups = [table.metadata.row_group(number) for number in range(table.num_row_groups)]
     columns = [column] if column in table.schema_arrow.names else None
 
@@ -255,6 +309,10 @@ def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]
     # total of those sizes, so that they stay integers.
     sizes = [max(1, group.total_byte_size) for group in groups]
     total = sum(sizes)
+    if survey.windows:
+        ends = [file.num_bytes * end // total for end in accumulate(sizes)]
+        yield from _sample_row_groups(table, [0, *ends], column, survey)
+        return
     scaled_offsets = range(offsets.start * total, offsets.stop * total)
     stop = 0
     for number, (group, size) in enumerate(zip(groups, sizes, strict=True)):
@@ -268,6 +326,29 @@ def _iter_parquet(file: RangeFile, offsets: range, column: str) -> Iterator[Row]
             first_row = group.num_rows * segments.start // num_segments
             end_row = group.num_rows * segments.stop // num_segments
             yield from islice(iter_batch_rows(batches, column), first_row, end_row)
+
+
+def _sample_row_groups(table: Any, starts: list[int], column: str, survey: Survey) -> Iterator[Row]:
+    """Yield the first rows of each row group that a window touches. `starts` has their offsets, and the file's end."""
+    wanted_bytes = Counter[int]()
+    for window in survey.windows:
+        first = bisect_right(starts, window.start) - 1
+        for number in range(first, bisect_left(starts, window.stop, hi=table.num_row_groups)):
+            wanted_bytes[number] += min(window.stop, starts[number + 1]) - max(window.start, starts[number])
+
+    columns = [column] if column in table.schema_arrow.names else None
+    for number, num_bytes in wanted_bytes.items():
+        group = table.metadata.row_group(number)
+        group_bytes = starts[number + 1] - starts[number]
+        # Only the text column is downloaded, so a table with large further columns can give more rows.
+        chunks = [group.column(index) for index in range(group.num_columns)]
+        text_chunks = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] == column]
+        column_bytes = sum(chunk.total_compressed_size for chunk in text_chunks or chunks)
+        num_rows = max(1, math.ceil(group.num_rows * num_bytes / max(1, min(column_bytes, group_bytes))))
+        batches = table.iter_batches(min(num_rows, BATCH_ROWS), row_groups=[number], columns=columns, use_threads=False)
+        for row in islice(iter_batch_rows(batches, column), num_rows):
+            survey.num_covered_bytes += group_bytes / group.num_rows
+            yield row
 
 
 def check_packages(names: Iterable[str]) -> None:

@@ -41,10 +41,12 @@ class PieceCache:
 
     Attributes:
         id: Changes whenever the pieces change, as when a file is added to a local folder.
+        num_decoded_bytes: The size of the training text that was not in the cache.
     """
 
     def __init__(self, reader: PieceReader, folder: Path) -> None:
         self.reader = reader
+        self.num_decoded_bytes = 0
         self._folder = folder
         self.id = blake3(ascii((reader.files.listing, reader.excluded)).encode()).hexdigest(length=8)
 
@@ -97,6 +99,7 @@ class PieceCache:
         for document in reader.iter_documents(index):
             for text in reader.get_training_text(document):
                 ends.append(ends[-1] + len(text))
+                self.num_decoded_bytes += len(text)
                 yield text
         yield np.array(ends, "<i8").tobytes()
         is_complete = reader.num_unreadable_bytes == num_unreadable_bytes

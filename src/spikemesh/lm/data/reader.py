@@ -17,7 +17,7 @@ from blake3 import blake3
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
 from spikemesh.lm.data.encoding import NotText
 from spikemesh.lm.data.files import DatasetFiles
-from spikemesh.lm.data.formats import iter_rows, widen_to_large_segments
+from spikemesh.lm.data.formats import Survey, iter_rows, widen_to_large_segments
 from spikemesh.lm.data.http import Unreadable
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
@@ -146,6 +146,7 @@ class PieceReader:
         table: The pieces.
         skipped: What was skipped since this object was created.
         has_conversations: Whether any row so far was a conversation.
+        has_tables: Whether any text so far came from a column.
     """
 
     def __init__(
@@ -162,6 +163,7 @@ class PieceReader:
         self.excluded = {passage.key: passage for passage in excluded}
         self.skipped = Skipped()
         self.has_conversations = False
+        self.has_tables = False
         self._chat_template = chat_template
         self._is_validation = is_validation
         self._scratch_folder = scratch_folder
@@ -184,7 +186,7 @@ class PieceReader:
         num_bytes = 0
         num_rows = 0
         for part in self.table[index]:
-            for text, is_rendered in self._iter_rows(part):
+            for text, is_rendered in self._iter_rows(part, Survey()):
                 num_bytes += len(text)
                 num_rows += 1
                 if num_bytes > MAX_PIECE_BYTES or num_rows > MAX_PIECE_ROWS:
@@ -192,6 +194,12 @@ class PieceReader:
                     return
                 if text:
                     yield Document(text, self._find_held_out_start(text, is_rendered=is_rendered))
+
+    def iter_sample(self, file: DataFile, survey: Survey) -> Iterator[Document]:
+        """Yield the documents in the survey's windows, and an empty one for each bad row. The caller sets limits."""
+        part = FilePart(file, range(survey.num_window_bytes))  # Only its size counts, as the weight of its bad rows.
+        for text, is_rendered in self._iter_rows(part, survey):
+            yield Document(text, self._find_held_out_start(text, is_rendered=is_rendered))
 
     def get_training_text(self, document: Document) -> list[bytes]:
         """Return the parts of a document that are neither held out nor excluded. None of them is empty."""
@@ -204,11 +212,12 @@ class PieceReader:
         """Count a piece as usable that was decoded before this object was created."""
         self._usability.add_rows(self.table.num_bytes // len(self.table), num_documents, num_documents)
 
-    def check_mostly_usable(self) -> None:
+    def check_mostly_usable(self, *, is_sampled: bool = False) -> None:
         """Raise `DataError` if enough of the dataset has been tried to say that most of it is unusable."""
         has_enough_files = len(self._tried_files) >= min(MIN_JUDGED_FILES, len(self.table.files))
         has_enough_pieces = len(self._tried_pieces) >= min(MIN_JUDGED_PIECES, len(self.table))
-        if has_enough_files and has_enough_pieces and self._usability.fraction < 0.5:
+        has_tried_enough = is_sampled or (has_enough_files and has_enough_pieces)
+        if has_tried_enough and self._usability.fraction < 0.5:
             raise self.skipped.explain("cannot use most of the dataset")
 
     def explain_emptiness(self) -> DataError:
@@ -228,13 +237,15 @@ class PieceReader:
 
     def iter_texts(self, part: FilePart) -> Iterator[bytes]:
         """Yield the text of each row in a part of a file, which is empty for a bad row. Count what is skipped."""
-        return (text for text, _ in self._iter_rows(part))
+        return (text for text, _ in self._iter_rows(part, Survey()))
 
-    def _iter_rows(self, part: FilePart) -> Iterator[tuple[bytes, bool]]:
+    def _iter_rows(self, part: FilePart, survey: Survey) -> Iterator[tuple[bytes, bool]]:
         """Yield those texts, and whether the chat template has rendered each."""
         file, offsets = part
         self._tried_files.add(file)
-        if HASH_PIN.fullmatch(file.pin):  # Each piece that opens such a file downloads all of it.
+        if (
+            HASH_PIN.fullmatch(file.pin) and not survey.windows
+        ):  # Each piece that opens such a file downloads all of it.
             offsets = widen_to_large_segments(offsets, file.num_bytes)
         if not offsets:
             return
@@ -243,7 +254,7 @@ class PieceReader:
         num_empty_rows = 0
         try:
             with self.files.open(file, self._scratch_folder) as opened:
-                for row in iter_rows(opened, file.path, offsets, self.files.listing.column):
+                for row in iter_rows(opened, file.path, offsets, self.files.listing.column, survey):
                     is_rendered = isinstance(row, Conversation) and self._chat_template is not None
                     if isinstance(row, Conversation):
                         self.has_conversations = True
@@ -254,9 +265,12 @@ class PieceReader:
                         self.skipped.add_example(file.name, row)
                     text = row if isinstance(row, bytes) else b""
                     num_rows += 1
+                    self.has_tables |= survey.is_table and bool(text)
                     num_good_rows += bool(text)
                     num_empty_rows += row == b""
                     yield text, is_rendered
+        except GeneratorExit:  # The caller has had enough, and the rows so far still count.
+            pass
         except DataUnavailable:
             raise
         except Unreadable as error:

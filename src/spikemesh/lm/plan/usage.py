@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from spikemesh.lm.data.estimate import estimate_dataset
+from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
 from spikemesh.lm.data.listing import Listing
 from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
@@ -20,7 +20,6 @@ from spikemesh.lm.plan.planner import (
 from spikemesh.lm.registry import read_family
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS, DevicePlan, TrainConfig
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_device_bytes, estimate_moment_bytes, estimate_state_bytes
-from spikemesh.lm.worker_data import START_BYTES
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import estimate_host_bytes
 from spikemesh.run.costs.usage import DAY_S, Costs, TrainingUsage, estimate_costs
@@ -31,9 +30,9 @@ if TYPE_CHECKING:
 
 
 def estimate_usage(
-    family: Family, train_config: TrainConfig, plan: DevicePlan, listing: Listing, *, num_threads: int
+    family: Family, train_config: TrainConfig, plan: DevicePlan, dataset: DatasetEstimate, *, num_threads: int
 ) -> TrainingUsage:
-    """Estimate the usage of a worker that trains on the files of `listing`. With 0 threads, it uses all cores."""
+    """Estimate the usage of a worker that trains on `dataset`. With 0 threads, it uses all cores."""
     device_bytes = estimate_device_bytes(family, train_config, plan)
     if plan.device == "cuda":
         moment_bytes = estimate_moment_bytes(family, train_config)
@@ -44,29 +43,39 @@ def estimate_usage(
         flop_per_s = CORE_FLOP_PER_S * (num_threads or usable_cores())
     tokens_per_s = guess_tokens_per_s(family.num_parameters, flop_per_s)
 
-    dataset = estimate_dataset(listing)
-    text_bytes = START_BYTES + DAY_S * tokens_per_s * estimate_bytes_per_token(family.vocab_size)
+    text_bytes = DAY_S * tokens_per_s * estimate_bytes_per_token(family.vocab_size)
     return TrainingUsage(
         memory_bytes=PROCESS_BYTES + host_bytes,
         gpu_bytes=device_bytes if plan.device == "cuda" else 0,
         state_bytes=estimate_state_bytes(family, train_config),
         cache_bytes=dataset.cache_bytes,
         tokens_per_s=tokens_per_s,
-        data_bytes_per_day=dataset.estimate_download_bytes(text_bytes),
+        data_bytes_per_day=dataset.estimate_download_bytes(text_bytes, with_start=True),
     )
 
 
 def estimate_run_usage(
-    genesis: Genesis, settings: Settings, plan: DevicePlan, own_listing: Listing | None = None, *, num_threads: int
+    genesis: Genesis,
+    settings: Settings,
+    plan: DevicePlan,
+    own_dataset: DatasetEstimate | None = None,
+    *,
+    num_threads: int,
 ) -> TrainingUsage:
-    """Estimate the usage of a worker that trains on `own_listing`, or else on the run's dataset."""
-    source = None
-    with contextlib.suppress(*DATASET_ERRORS):  # A worker downloads nothing of a dataset that it refuses.
-        source = own_listing or read_run_dataset(genesis, settings).source
-    # The standard library also stands in for a worker's own files, which need no download either.
-    listing = source if isinstance(source, Listing) else list_standard_library()
+    """Estimate the usage of a worker that trains on `own_dataset`, or else on the run's dataset."""
+    dataset = own_dataset or _estimate_run_dataset(genesis, settings)
     train_config = TrainConfig.from_run(genesis.train)
-    return estimate_usage(read_family(genesis), train_config, plan, listing, num_threads=num_threads)
+    return estimate_usage(read_family(genesis), train_config, plan, dataset, num_threads=num_threads)
+
+
+def _estimate_run_dataset(genesis: Genesis, settings: Settings) -> DatasetEstimate:
+    with contextlib.suppress(*DATASET_ERRORS):  # A worker downloads nothing of a dataset that it refuses.
+        dataset = read_run_dataset(genesis, settings)
+        if isinstance(dataset.source, Listing):
+            return estimate_dataset(dataset.source, bound_text_bytes(dataset.source, dataset.num_text_bytes))
+    # The standard library also stands in for a worker's own files, which need no download either.
+    library = list_standard_library()
+    return estimate_dataset(library, library.num_bytes)
 
 
 def estimate_typical_costs(roster: Roster) -> Costs:

@@ -29,12 +29,15 @@ def check_threads(num_threads: int | None) -> int | None:
 DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
     "tables (.jsonl, .json, .parquet or .arrow). "
-    "hf:OWNER/NAME[:CONFIG] streams a Hugging Face dataset. An HTTPS or public S3 URL may have a range of numbers, "
-    'as in "https://example.org/part-{000..031}.parquet", with the quotes.'
+    "hf:OWNER/NAME[:CONFIG[:SPLIT]] streams a Hugging Face dataset. An HTTPS or public S3 URL may have a range of "
+    'numbers, as in "https://example.org/part-{000..031}.parquet", with the quotes.'
 )
 DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 
 COLUMN_HELP = "Column of a table that holds the text or the chat turns."
+ACCEPT_DATA_OPTION = typer.Option(
+    "--accept-data", help="Use the dataset although it looks like a mistake, such as a list of URLs."
+)
 
 FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
@@ -138,12 +141,11 @@ SET_OPTION = typer.Option(
 )
 
 
-Device = Literal["auto", "cpu", "cuda", "mps"]
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
 
 DEVICE_HELP = (
-    "Device to train on: `cuda` is an NVIDIA GPU, and `mps` an Apple GPU. `auto` uses an NVIDIA GPU, or an Apple "
-    "GPU that is faster than the CPU, except for small models such as `tiny` and `nano`."
+    "Device to train on: `cpu`, `cuda` (an NVIDIA GPU), `cuda:N` (one of several) or `mps` (an Apple GPU). `auto` uses "
+    "an NVIDIA GPU, or an Apple GPU that is faster than the CPU, except for small models such as `tiny` and `nano`."
 )
 PRECISION_HELP = (
     "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "

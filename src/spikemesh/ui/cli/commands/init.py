@@ -19,6 +19,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli import site_options
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
+    ACCEPT_DATA_OPTION,
     BUCKET_HELP,
     COLUMN_HELP,
     DATA_HELP,
@@ -59,6 +60,7 @@ def init(
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
     model: Annotated[str | None, FAMILY_OPTION] = None,
     source: Annotated[
@@ -86,13 +88,14 @@ def init(
         ),
     ] = None,
     seed: Annotated[
-        int,
+        int | None,
         typer.Option(
             min=0,
             max=MAX_SEED,
-            help="Seed for the initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N.",
+            help="Seed for new initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N. "
+            "Default: 0.",
         ),
-    ] = 0,
+    ] = None,
     tokens: Annotated[
         str | None,
         typer.Option(
@@ -149,6 +152,8 @@ def init(
     if show is not None:
         from spikemesh.models.new_run import choose_model
 
+        unused = [name for name in context.params if name not in ("show", "model", "assignments", "tokens")]
+        refuse_options(context, unused, "has no effect with --show, which only prints a preset")
         shown = None if show == "defaults" else show
         with usage_errors():
             preset_toml = format_preset(shown, choose_model(model, shown, overrides))
@@ -174,6 +179,7 @@ def init(
         init_from=source,
         data=location,
         column=column,
+        accept_data=accept_data,
         eval_data=eval_data,
         preset=preset,
         overrides=overrides,
@@ -280,6 +286,7 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
     if saved.eval_data:
         site_options.print_line(f"your node will screen guests' updates on {saved.eval_data}")
     data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"
+    print("guests can spend a small budget within minutes. To see how long it lasts: spikemesh plan --public --help")
     print("\nNext:")
     print(f"  1. Start your node, and leave it running: spikemesh join {quote_path(run.path)}{data_option}")
     site_options.print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")

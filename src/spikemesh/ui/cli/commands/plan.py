@@ -8,6 +8,7 @@ node keeps on disk.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import groupby
@@ -18,17 +19,26 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
-from spikemesh.lm.presets import DEFAULT_PRESET, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
 from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
-from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import FAMILY_OPTION, JSON_OPTION, PRESET_HELP, SET_OPTION, complete_preset
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.options import (
+    ACCEPT_DATA_OPTION,
+    COLUMN_HELP,
+    FAMILY_OPTION,
+    JSON_OPTION,
+    PRESET_HELP,
+    SET_OPTION,
+    complete_preset,
+)
 from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
+from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
-    from spikemesh.lm.data.estimate import DatasetEstimate
+    from spikemesh.lm.data import Corpus
     from spikemesh.lm.plan.planner import RunPlan
     from spikemesh.models.spiking.size import SpikingSize
 
@@ -39,6 +49,7 @@ _number_option = partial(typer.Option, min=1e-6, max=1e9)
 
 
 def plan(
+    context: typer.Context,
     model: Annotated[str | None, FAMILY_OPTION] = None,
     preset: Annotated[
         str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
@@ -68,20 +79,17 @@ def plan(
     data: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="DATASET", help="The dataset, as for `spikemesh init`. Its files are listed, but not downloaded."
+            metavar="DATASET", help="The dataset, as for `spikemesh init`. A sample of up to 300 MB is downloaded."
         ),
     ] = None,
+    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     data_gb: Annotated[
         float | None, _number_option(help="Size of a remote dataset's files in GB, to plan without --data.")
     ] = None,
     compression: Annotated[
         float | None,
-        _number_option(
-            min=0.001,
-            max=1000,
-            help="Bytes of text per byte of the dataset's files. Default: 1.7 for Parquet, 2.7 for .gz and .zst, and "
-            "otherwise 1.",
-        ),
+        _number_option(min=0.001, max=1000, help="Bytes of text per byte of the files of --data-gb. Default: 1."),
     ] = None,
     tokens_per_s: Annotated[
         float | None,
@@ -119,12 +127,24 @@ def plan(
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
-    from spikemesh.lm.plan.planner import Scenario, plan_run
-    from spikemesh.models.new_run import choose_model
+    from spikemesh.lm.create import check_round_length
+    from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
+    from spikemesh.lm.dataset_review import review_dataset
+    from spikemesh.lm.plan.planner import Scenario, estimate_bytes_per_token, plan_run
+    from spikemesh.models.new_run import choose_model, refuse_unused_overrides
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
     from spikemesh.swarm.pooling.link import HOME_LINK, parse_link
     from spikemesh.ui.cli.render.public_plan import iter_capacity_rows, iter_public_advice, iter_sealer_rows
+
+    if not public:
+        refuse_options(context, ["sealers", "link"], "applies only to a public run (--public)")
+    if data:
+        refuse_options(context, ["data_gb", "compression"], "has no effect with --data, which is measured")
+    else:
+        refuse_options(context, ["column", "accept_data"], "applies only with --data")
+    if data_gb is None:
+        refuse_options(context, ["compression"], "applies only with --data-gb")
 
     is_spiking = model in (None, SpikingFamily.name)
     if is_spiking:
@@ -137,14 +157,29 @@ def plan(
         overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
     with usage_errors():
         configs = choose_model(model, preset, overrides)
-    if not public and (sealers or link):
-        raise typer.BadParameter("it applies only to a public run (--public)", param_hint="--sealers or --link")
+        refuse_unused_overrides(configs, overrides)
+        check_round_length(configs, public=public)
     with usage_errors("--link"):
         sealer_link = HOME_LINK if link is None else parse_link(link)
+
+    dataset = None
+    if data_gb is not None:
+        dataset = estimate_plain_dataset(round(data_gb * 1e9), compression or 1.0)
+    elif data:
+        corpus = _sample_dataset(data, column, configs)
+        dataset = estimate_dataset(corpus.listing, corpus.num_dataset_bytes)
+        notices = review_dataset(
+            corpus,
+            num_tokens=configs.train.budget_tokens,
+            bytes_per_token=bytes_per_token or estimate_bytes_per_token(configs.family.vocab_size),
+            accept=accept_data,
+        )
+        print(*notices, sep="\n", end="\n\n", file=sys.stderr if as_json else sys.stdout)
+
     scenario = Scenario(
         num_workers=workers,
         mbit=mbit,
-        dataset=_estimate_dataset(data, data_gb, compression),
+        dataset=dataset,
         tokens_per_s=tokens_per_s,
         bytes_per_token=bytes_per_token,
         keep_gb=keep_gb,
@@ -202,21 +237,22 @@ def plan(
         )
 
 
-def _estimate_dataset(
-    locations: list[str] | None, data_gb: float | None, compression: float | None
-) -> DatasetEstimate | None:
-    from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
-    from spikemesh.lm.data.sources import list_dataset
+def _sample_dataset(locations: list[str], column: str | None, configs: Preset) -> Corpus:
+    from spikemesh.lm.data import Corpus
+    from spikemesh.lm.data.listing import DEFAULT_COLUMN
+    from spikemesh.lm.dataset_review import UNUSED_COLUMN
+    from spikemesh.utils.files.hub import join_locations
 
-    if locations and data_gb is not None:
-        raise typer.BadParameter("it replaces --data, so pass only one of them", param_hint="--data-gb")
-    if locations:
-        return estimate_dataset(list_dataset(" ".join(locations)).listing, compression)
-    if data_gb is not None:
-        return estimate_plain_dataset(round(data_gb * 1e9), compression)
-    if compression is not None:
-        raise typer.BadParameter("it describes a dataset, so also pass --data or --data-gb", param_hint="--compression")
-    return None
+    with show_progress() as progress:
+        corpus = Corpus.load(
+            join_locations(locations),
+            column=DEFAULT_COLUMN if column is None else column,
+            chat_template=configs.family.chat_template,
+            progress=progress,
+        )
+    if column is not None and not corpus.has_tables:
+        raise typer.BadParameter(UNUSED_COLUMN)
+    return corpus
 
 
 def _iter_model_rows(plan: RunPlan, spiking: SpikingSize | None) -> Iterator[tuple[str, str]]:

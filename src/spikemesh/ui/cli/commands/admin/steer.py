@@ -13,7 +13,14 @@ from spikemesh.run.admin.steering import RunSettings
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import COLUMN_HELP, FOLDER_ARGUMENT, JSON_OPTION, PREVIEW_OPTION, YES_OPTION
+from spikemesh.ui.cli.options import (
+    ACCEPT_DATA_OPTION,
+    COLUMN_HELP,
+    FOLDER_ARGUMENT,
+    JSON_OPTION,
+    PREVIEW_OPTION,
+    YES_OPTION,
+)
 from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.utils.files.hub import join_locations
@@ -33,6 +40,7 @@ def steer(
         typer.Option(metavar="DATASET", help="A dataset on the Hub, or a URL. Repeat the option for several URLs."),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
@@ -53,6 +61,8 @@ def steer(
     """
     if column is not None and not data:
         raise typer.BadParameter("a column applies only to a new dataset (--data)", param_hint="--column")
+    if accept_data and not data:
+        raise typer.BadParameter("it applies only to a new dataset (--data)", param_hint="--accept-data")
     confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
     run = Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
     location = join_locations(data) if data else None
@@ -61,7 +71,13 @@ def steer(
         return
     with usage_errors():
         outcome = run.steer(
-            tokens=tokens, lr=lr, round_s=round_s, round_steps=round_steps, data=location, column=column or "text"
+            tokens=tokens,
+            lr=lr,
+            round_s=round_s,
+            round_steps=round_steps,
+            data=location,
+            column=column,
+            accept_data=accept_data,
         )
     print_outcome(outcome, folder, as_json=as_json)
 
