@@ -19,7 +19,7 @@ FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 NAME = r"((?:admin )?[a-z]+)\b"
 COMMAND = re.compile(rf"`(spikemesh )?{NAME}([^`]*)`|(?:: |^ {{6,}}|(?<=X\n))(spikemesh ){NAME}(.*)", re.MULTILINE)
 """A command in backticks, after a colon, or on a line of its own. In backticks, the program's name is optional."""
-OTHER_PROGRAMS = re.compile(r"(systemctl|journalctl|torchrun|pip install) .*|var\(--|--[\w-]+: |--series-")
+OTHER_PROGRAMS = re.compile(r"(systemctl|journalctl|torchrun|pip install|zstd) .*|var\(--|--[\w-]+: |--series-")
 """Text with flags that are not ours, including CSS variables."""
 
 
@@ -62,7 +62,9 @@ def split_by_subcommand(path: Path) -> Iterator[tuple[str, str]]:
         yield source, "merge"
     elif not path.is_relative_to(COMMANDS) or path.stem == "__init__":
         yield source, ""
-    elif path.stem == "admin":
+    elif path == COMMANDS / "admin/steer.py":
+        yield source, "admin steer"
+    elif path == COMMANDS / "admin/command.py":
         header, *commands = re.split(r"@admin\.command.*\n", source)
         yield header, ""
         for command in commands:
@@ -74,7 +76,8 @@ def split_by_subcommand(path: Path) -> Iterator[tuple[str, str]]:
 def test_recommended_names_exist() -> None:
     problems = {}
     for path in PACKAGE.rglob("*.py"):
-        if path == PACKAGE / "utils/system/install.py":  # Its flags are those of uv and nvidia-smi.
+        # The flags in these are those of uv, pip and nvidia-smi.
+        if path in (PACKAGE / "utils/system/install.py", PACKAGE / "ui/site/packages.py"):
             continue
         if found := sorted({name for part in split_by_subcommand(path) for name in find_bad_names(*part)}):
             problems[str(path.relative_to(PACKAGE))] = found

@@ -33,6 +33,7 @@ PREINSTALLED = {
     "msgspec": (None, None),
     "numpy": ("2.0.2", "2.1.3"),
     "nvidia-ml-py": ("13.590.48", None),
+    "packaging": ("26.0", "26.3"),  # The first is inferred from the date of that release.
     "platformdirs": ("4.9.2", "4.13.6"),
     "prometheus_client": ("0.24.1", "0.26.0"),
     "psutil": ("5.9.5", "5.9.5"),

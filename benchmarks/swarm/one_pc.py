@@ -145,7 +145,7 @@ def go_away(world: Homes, report: Report, name: str, leave: Callable[[], None], 
 
 def repair_rate(world: Homes, report: Report) -> None:
     server = world.server
-    server.run(f"spikemesh admin steer runs/open --lr {RATE_FACTOR * load_preset(PRESET).train.learning_rate}")
+    server.run(f"spikemesh admin steer runs/open --lr {RATE_FACTOR * load_preset(PRESET).train.learning_rate} --yes")
     start_s = time.monotonic()
     stats = world.wait_for(server, "warns of the rate", find_divergence)
     report.record("rate.warning", (time.monotonic() - start_s) / ROUND_S, "rounds", note=find_divergence(stats).text)

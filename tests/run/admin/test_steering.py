@@ -103,7 +103,8 @@ def test_rollback_to_tokens_keeps_the_settings_and_moves_their_mark(tmp_path: Pa
     for invalid in ({"lr": float("nan")}, {"lr": 0}, {"round_s": 1e9}, {}):
         with pytest.raises(ValueError, match=r"got|at least one"):
             run.steer(**invalid)
-    run.steer(lr=0.001)
+    assert "higher rate" in run.steer(lr=7, dry_run=True).risks
+    assert not run.steer(lr=0.001).risks
     assert run.settings().changes[0].num_tokens == 400
 
     run.rollback(to_tokens=250)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
+from spikemesh.errors import DataError
 from spikemesh.swarm.crdt import Settings
-from spikemesh.swarm.crdt.moderation import Steer
+from spikemesh.swarm.crdt.moderation import AddSealer, Steer
 from tests.support.sim.guests import QuadraticModel
 from tests.swarm.node.cluster import STEP_TOKENS, USER_PAUSE
 from tests.swarm.node.mesh import Mesh
@@ -43,6 +45,18 @@ def test_guest_drops_its_local_weights_after_a_steep_cut(tmp_path: Path, new_rat
                 await mesh.decide(Steer(Settings(learning_rate=rate)))
                 await guest.wait_for_credit(mesh, 3)
         assert reset.call_count == num_resets
+
+    run_public(scenario, make_genesis())
+
+
+def test_newly_named_sealer_reports_missing_data_before_any_guest_needs_it() -> None:
+    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
+        await mesh.join(0, pooling=model.pooling)
+        broken = dataclasses.replace(model.pooling, compute_gradient=mock.Mock(side_effect=DataError("no text")))
+        second = await mesh.join(1, pooling=broken)
+        await mesh.clock.sleep(ROUND_S)
+        await mesh.decide(AddSealer(second.id))
+        await mesh.wait_until(lambda: second.pooler.outage == "no text", timeout_s=ROUND_S)
 
     run_public(scenario, make_genesis())
 

@@ -50,10 +50,10 @@ def list_subcommands(help_text: str) -> str:
 
 def test_help_lists_the_subcommands(run: Run) -> None:
     assert list_subcommands(run("--help")[1]) == (
-        "demo plan init join ticket admin status dashboard pause resume stop config generate eval export merge "
+        "demo plan init join ticket site admin status dashboard pause resume stop config generate eval export merge "
         "verify inspect doctor"
     )
-    assert list_subcommands(run("admin", "--help")[1]) == "invite budget sealer members log ban retract rollback sync"
+    assert list_subcommands(run("admin", "--help")[1]) == "invite steer sealer members log ban retract rollback sync"
 
 
 def test_join_lists_the_common_options_first(run: Run) -> None:

@@ -18,7 +18,10 @@ from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
 
-Risk = Literal["outdated", "unseen members", "later training", "pooled work", "higher costs", "dataset"]
+Risk = Literal["outdated", "unseen members", "later training", "pooled work", "higher costs", "higher rate", "dataset"]
+
+MAX_SAFE_RATE_FACTOR = 4.0
+"""A steeper rise of the learning rate is more often a typo than intended."""
 
 
 class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,6 +82,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_returned_tokens: The number of tokens that a ban returns to the budget, although their updates stay.
         budget_tokens: The run's budget afterward. None for a run that is trained with `attach`.
         changes: The settings that the command changed, each as a phrase such as `learning rate 0.01`.
+        rate_factor: The new learning rate divided by the old one.
         dataset_notices: What the check of a new dataset has found.
         raised_costs: The costs of a typical worker that rise so far that it must agree first, or "".
         loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
@@ -124,6 +128,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     budget_tokens: int | None = None
     changes: tuple[str, ...] = ()
     dataset_notices: tuple[Notice, ...] = ()
+    rate_factor: float = 1.0
     raised_costs: str = ""
     loss_before_nats: float | None = None
     loss_after_nats: float | None = None
@@ -160,6 +165,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             risks["pooled work"] = (
                 "a pool can only be removed as a whole, so every guest in it loses that work and its credit"
             )
+        if self.rate_factor > MAX_SAFE_RATE_FACTOR:
+            risks["higher rate"] = f"this is {self.rate_factor:.0f} times the current rate, so training may diverge"
         if self.raised_costs:
             risks["higher costs"] = (
                 f"for workers who have joined earlier, this raises {self.raised_costs}. Each of them pauses until its "
@@ -214,6 +221,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_tokens=after.num_tokens,
         num_returned_tokens=after.num_banned_tokens - without_decision.num_banned_tokens,
         budget_tokens=after.budget_tokens,
+        rate_factor=(new.settings.learning_rate or 1.0) / (old.settings.learning_rate or 1.0),
         changes=tuple(iter_changes(old.settings, new.settings)),
     )
 

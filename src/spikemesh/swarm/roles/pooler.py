@@ -194,7 +194,9 @@ class Pooler:
         context = self._context
         clock = context.clock
         while True:
-            await context.admission.wait_for(lambda: context.is_sealer)
+            if not context.is_sealer:
+                await context.admission.wait_for(self._can_publish)
+                await self._check_outage()  # Its user should not learn of missing data only when it is needed.
             while (remaining_s := self.schedule.remaining_s) > MAX_SLEEP_S:
                 await clock.sleep(MAX_SLEEP_S)
             await clock.sleep(remaining_s)
@@ -327,7 +329,7 @@ class Pooler:
         self.outage = reason
 
     async def _check_outage(self) -> None:
-        """End the outage if the model can measure again. Trying that on the guests' updates would waste them."""
+        """Find out whether the model can measure. Trying that on the guests' updates would waste them."""
         ledger = self._context.ledger
         try:
             async with self._lock:

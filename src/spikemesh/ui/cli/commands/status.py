@@ -101,12 +101,13 @@ def status(
 
 
 def _wrap(text: str, columns: int) -> list[str]:
-    """Break `text` into lines, but not within a `command`, which the user may want to copy."""
-    if "`" not in text:
-        return textwrap.wrap(text, columns) or [""]
-    protected = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), text)
-    lines = textwrap.wrap(protected, columns, break_long_words=False, break_on_hyphens=False)
-    return [line.replace("\0", " ") for line in lines]
+    """Break `text` into lines, but not within a `command` that fits on one, which the user may want to copy."""
+
+    def protect(command: re.Match[str]) -> str:
+        return command[0].replace(" ", "\0") if len(command[0]) < columns else command[0]
+
+    lines = textwrap.wrap(re.sub(r"`[^`]*`", protect, text), columns, break_on_hyphens=False)
+    return [line.replace("\0", " ") for line in lines] or [""]
 
 
 def describe_state(age_s: float, *, is_running: bool) -> str:
