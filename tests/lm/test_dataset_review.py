@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import lzma
 from pathlib import Path
 
 import pytest
@@ -70,6 +71,64 @@ def test_wrong_text_is_refused_unless_the_user_insists(tmp_path: Path, name: str
     with pytest.raises(DataError, match=problem):
         review(corpus)
     assert review(corpus, accept=True)[Code.DATASET_SUSPICIOUS].level == "warning"
+
+
+def to_json(value: object, indent: int | None = None) -> bytes:
+    return json.dumps(value, indent=indent).encode()
+
+
+LINES = to_json_lines(ROWS)
+RECORDS = [{"text": row} for row in ROWS]
+CHATS = [[{"role": "user", "content": row}] for row in ROWS]
+
+
+@pytest.mark.parametrize(
+    ("files", "problem"),
+    [
+        ({"a.json": to_json({"text": ROWS})}, "one document.*\n?.*jq"),
+        ({"a.json": to_json({"text": RECORDS}, 2)}, "one document"),
+        ({"a.json": to_json(RECORDS).replace(b'"<50>', b"oops")}, "most of the dataset.*row 51"),
+        ({"a.jsonl.xz": lzma.compress(LINES), "get.sh": b"wget x\n" * 99}, "archives"),
+        ({"a.txt": to_text([f"{url}/東京" for url in URLS])}, "list of URLs"),
+        ({"a.json": to_json({"text": dict(enumerate(ROWS))})}, "type dict.*orient='records'"),
+        ({"a.json": to_json({"text": 1})}, "type int"),
+    ],
+)
+def test_refusal_names_the_cause(tmp_path: Path, files: dict[str, bytes], problem: str) -> None:
+    with pytest.raises(DataError, match=problem):
+        review(Corpus.load(write_files(tmp_path, files)))
+
+
+@pytest.mark.parametrize(
+    ("files", "problem"),
+    [
+        ({"all.jsonl": 2 * LINES, "train.jsonl": LINES, "test.jsonl": LINES}, "test.jsonl"),
+        ({"data.jsonl": LINES, "valid-00-of-01.jsonl": LINES}, "valid-00"),
+        ({"a.json": to_json([{"text": ROWS}] * 3)}, "one document"),
+        ({"photos.zip": bytes(99_000), "a.txt": to_text(ROWS)}, "archives"),
+        ({"a.jsonl": LINES + b'{"text": null}\n' * 1500}, "75.0%"),
+        ({"a.jsonl": to_json_lines([json.dumps(chat) for chat in CHATS])}, "conversations"),
+        ({"a.jsonl": to_json_lines([repr({"messages": chat}) for chat in CHATS])}, "conversations"),
+        ({"a.txt": to_json(RECORDS, 2)}, "like JSON"),
+        ({"a.txt": to_json(RECORDS)}, "like JSON"),
+    ],
+)
+def test_doubtful_data_gets_a_warning(tmp_path: Path, files: dict[str, bytes], problem: str) -> None:
+    assert problem in review(Corpus.load(write_files(tmp_path, files)))[Code.DATASET_SUSPICIOUS].text
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"README.md": b"Hi", "training_data/train.jsonl": LINES, "training_data/test.jsonl": LINES},
+        dict.fromkeys(("a.txt", "test.py", "the-test-of-time.txt"), to_text(ROWS)),
+        {"a.json": to_json(RECORDS)[:-999]},
+        {"a.txt": to_text(ROWS[:99]), "vocab.json": to_json({"a": ROWS}), "tokenizer.json": to_json({"a": ROWS})},
+        {"a.txt": to_text([f"{url},{'今日は良い天気です。' * 3}" for url in URLS])},
+    ],
+)
+def test_usable_data_is_not_suspected(tmp_path: Path, files: dict[str, bytes]) -> None:
+    assert Code.DATASET_SUSPICIOUS not in review(Corpus.load(write_files(tmp_path, files)))
 
 
 def test_some_links_and_a_column_of_json_are_fine(tmp_path: Path) -> None:

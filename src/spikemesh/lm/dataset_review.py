@@ -11,9 +11,9 @@ import statistics
 from collections.abc import Iterator
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, take_spaced_pieces
+from spikemesh.lm.data import Corpus, layout, take_spaced_pieces
 from spikemesh.lm.data.estimate import DatasetEstimate, estimate_dataset
-from spikemesh.lm.data.listing import Folder
+from spikemesh.lm.data.listing import Folder, Listing
 from spikemesh.lm.dataset_setup import describe_corpus
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.units import format_bytes, format_tokens
@@ -32,7 +32,11 @@ MAX_DOWNLOADS = 10
 
 NUM_JUDGED_PASSAGES = 64
 JUDGED_PASSAGE_BYTES = 64 << 10
-URL = re.compile(rb"\s*\w+://\S+\s*")
+URL = re.compile(rb"\s*\w+://[!-~]+(/\S{1,60})?\s*")
+"""Only a short end of the path may be other than ASCII, because Japanese prose after a URL has no spaces either."""
+JSON_KEY = re.compile(rb'(^|\{)\s*"\w+"\s*:')
+CHAT_AS_STRING = re.compile(rb"""\s*(\{\s*["']\w+["']:\s*)?\[\s*\{\s*["'](role|content|from)["']:""")
+ARCHIVE = re.compile(r"\.(xz|lzma|bz2|lz4|7z|zip|rar|tgz|tar(\.\w+)?)$", re.IGNORECASE)
 
 UNUSED_COLUMN = "a column (--column) has no effect, because the run would read no table, such as JSON Lines or Parquet"
 
@@ -49,7 +53,13 @@ def review_dataset(corpus: Corpus, *, num_tokens: int, bytes_per_token: float, a
     estimate = estimate_dataset(corpus.listing, corpus.num_dataset_bytes)
     epoch_tokens = estimate.train_bytes / bytes_per_token
     excerpts = _take_excerpts(corpus)
-    findings = [*_judge_text(corpus), *_judge_epochs(corpus, num_tokens, epoch_tokens), *_judge_traffic(estimate)]
+    findings = [
+        *_judge_files(corpus.listing),
+        *_judge_rows(corpus),
+        *_judge_text(corpus),
+        *_judge_epochs(corpus, num_tokens, epoch_tokens),
+        *_judge_traffic(estimate),
+    ]
     mistakes = [str(finding) for finding in findings if finding.level == "error"]
     if mistakes and not accept:
         lines = [*mistakes, *(f"a document starts with {excerpt}" for excerpt in excerpts[:1])]
@@ -89,6 +99,37 @@ def _format_epochs(num_epochs: float) -> str:
     return f"about {num_epochs:.2g} epochs" if num_epochs < 10 else f"about {num_epochs:,.0f} epochs"
 
 
+def _judge_files(listing: Listing) -> Iterator[Notice]:
+    held_out = [file for file in listing.train if layout.is_named_as_held_out(file.path)]
+    if 0 < len(held_out) < len(listing.train):  # A user who names only such files means them.
+        text = f"the run would train on files that are named as test or validation data, such as {held_out[0].path!r}"
+        hint = "Keep only the splits in one folder, and put `train` into the names of the training files."
+        yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint=hint)
+
+    archives = [file for file in listing.train if ARCHIVE.search(file.path)]
+    if sum(file.num_bytes for file in archives) > listing.num_bytes / 2:
+        path = max(archives, key=lambda file: file.num_bytes).path
+        # Unlike `a.jsonl.xz`, an archive such as `photos.zip` may never have been meant as text.
+        holds_text = layout.get_suffix(ARCHIVE.sub("", path)) in layout.DATA_SUFFIXES - {""}
+        make_notice = Notice.error if holds_text else Notice.warning
+        text = f"most of the dataset is in archives that cannot be read, such as {path!r}"
+        yield make_notice(Code.DATASET_SUSPICIOUS, text, hint="Extract them. Only gzip and zstd are read directly.")
+
+
+def _judge_rows(corpus: Corpus) -> Iterator[Notice]:
+    if corpus.empty_fraction > 0.5:
+        text = f"the column {corpus.listing.column!r} is null or empty in {corpus.empty_fraction:.1%} of the rows"
+        yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint="Check that it is the right one (--column).")
+
+    half_bytes = len(corpus.train_text) / 2
+    if sum(corpus.joined_sizes) > half_bytes:
+        # Several long lists may well be books, each with its paragraphs.
+        make_notice = Notice.error if len(corpus.joined_sizes) == 1 else Notice.warning
+        text = "most of the text is in long lists, and the items of a list would be joined into one document"
+        hint = "If each item is a document, give it a line of its own, as with `jq -c '.COLUMN[]' OLD > NEW.jsonl`."
+        yield make_notice(Code.DATASET_SUSPICIOUS, text, hint=hint)
+
+
 def _judge_text(corpus: Corpus) -> Iterator[Notice]:
     """Good datasets also have some links and some JSON, so only a majority of the bytes counts."""
     passages = take_spaced_pieces(corpus.train_text, num_pieces=NUM_JUDGED_PASSAGES, piece_bytes=JUDGED_PASSAGE_BYTES)
@@ -100,6 +141,12 @@ def _judge_text(corpus: Corpus) -> Iterator[Notice]:
     if not corpus.has_tables and sum(len(line) for line in lines if _is_json_object(line)) > half_bytes:
         text = "most of the dataset is JSON, which would be read as plain text"
         yield Notice.error(Code.DATASET_SUSPICIOUS, text, hint="Give its files the extension .jsonl.")
+    elif not corpus.has_tables and sum(len(line) for line in lines if JSON_KEY.search(line)) > half_bytes:
+        text = "most of the dataset looks like JSON, which would be read as plain text"
+        yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint="If it is, give its files the extension .json.")
+    elif sum(len(passage) for passage in passages if CHAT_AS_STRING.match(passage)) > half_bytes:
+        text = "most of the dataset is conversations stored as strings of JSON, which would be read as plain text"
+        yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint="Store each as a list of turns instead.")
 
 
 def _is_json_object(line: bytes) -> bool:

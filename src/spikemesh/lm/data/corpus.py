@@ -19,6 +19,7 @@ from spikemesh.lm.data.formats import Survey
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
 from spikemesh.lm.data.sources import list_dataset
+from spikemesh.lm.data.tables import JoinedList
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.units import format_bytes
@@ -64,6 +65,8 @@ class Corpus:
         skipped: The reason for each file that is known to be skipped.
         has_conversations: Whether the text depends on the chat template.
         has_tables: Whether the text depends on the column.
+        empty_fraction: The fraction of the rows of tables that are null or empty.
+        joined_sizes: The bytes of training text in each document that was joined from a long list.
     """
 
     listing: Listing
@@ -73,6 +76,8 @@ class Corpus:
     skipped: Mapping[str, str]
     has_conversations: bool = False
     has_tables: bool = False
+    empty_fraction: float = 0.0
+    joined_sizes: Sequence[int] = ()
 
     @classmethod
     def load(
@@ -127,6 +132,8 @@ class Corpus:
             skipped={**reasons, **skipped},
             has_conversations=reader.has_conversations,
             has_tables=reader.has_tables,
+            empty_fraction=reader.empty_fraction,
+            joined_sizes=[train_bytes for text, train_bytes in sample.documents if isinstance(text, JoinedList)],
         )
 
     @property

@@ -26,8 +26,10 @@ DATA_SUFFIXES = TABLE_SUFFIXES | {"", ".txt", ".text", ".raw", ".tokens", *(f".{
 """Only these files are assigned to a split by their own name, so that `train.py` and `test.py` are not."""
 
 DESCRIPTION = re.compile(r"(readme|licen[cs]e|copying|citation)(\.\w+)?", re.IGNORECASE)
-GENERATED = re.compile(r"(dataset_(dict|infos?)|state)\.json|cache-\w+\.arrow")
-"""The files that the `datasets` library writes beside the data."""
+GENERATED = re.compile(
+    r"(dataset_(dict|infos?)|state|vocab|tokenizer[\w.-]*|added_tokens|special_tokens_map)\.json|cache-\w+\.arrow"
+)
+"""The files that the `datasets` library and tokenizers write beside the data."""
 
 REASON_METADATA = "metadata, not part of the data"
 
@@ -54,6 +56,13 @@ def find_split_word(name: str) -> str | None:
     """Return the split that a word of `name` stands for. The last such word decides."""
     splits = [SPLITS_BY_WORD[word] for word in re.findall("[a-z]+", name.lower()) if word in SPLITS_BY_WORD]
     return splits[-1] if splits else None
+
+
+def is_named_as_held_out(name: str) -> bool:
+    """Return whether a file has just the name of a validation or test split, with or without a shard's number."""
+    stem = PurePosixPath(name.lower()).name.partition(".")[0]
+    word = re.sub(r"[-_]\d+(-of-\d+)?$", "", stem)
+    return get_suffix(name) in DATA_SUFFIXES and SPLITS_BY_WORD.get(word) in (VALIDATION, TEST)
 
 
 def find_splits(sizes: Mapping[str, int]) -> dict[str, str]:

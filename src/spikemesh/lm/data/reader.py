@@ -21,7 +21,7 @@ from spikemesh.lm.data.formats import Survey, iter_rows, widen_to_large_segments
 from spikemesh.lm.data.http import Unreadable
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
-from spikemesh.lm.data.tables import Conversation
+from spikemesh.lm.data.tables import BrokenArray, Conversation
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.units import format_count
 
@@ -115,6 +115,8 @@ class _Usability:
     num_judged_bytes: int = 0
     """The size of the parts that had rows."""
     num_good_bytes: float = 0.0
+    num_table_rows: int = 0
+    num_empty_rows: int = 0
 
     def add_rows(self, part_bytes: int, num_rows: int, num_good_rows: int) -> None:
         self.num_tried_bytes += part_bytes
@@ -175,6 +177,11 @@ class PieceReader:
     def num_unreadable_bytes(self) -> int:
         """The size of the parts of files that were missing or had changed."""
         return self._usability.num_unreadable_bytes
+
+    @property
+    def empty_fraction(self) -> float:
+        """The fraction of the rows of tables so far that were null or empty."""
+        return self._usability.num_empty_rows / max(1, self._usability.num_table_rows)
 
     def iter_documents(self, index: int) -> Iterator[Document]:
         """Yield the documents of a piece, up to its limits. Bad rows and files are skipped.
@@ -281,7 +288,10 @@ class PieceReader:
             self._skip_file(file, error if isinstance(error, DataError) else DataError(error.problem))
             if isinstance(error, NotText) and isinstance(self.files.listing.origin, Folder):
                 return  # A user's folder may also hold images and the like, which were never meant as text.
-            num_rows += 1
+            num_rows += error.num_lost_rows if isinstance(error, BrokenArray) else 1
+        if survey.is_table:
+            self._usability.num_table_rows += num_rows
+            self._usability.num_empty_rows += num_empty_rows
         if num_good_rows:  # Many good datasets have empty rows. Only a part without any text suggests a wrong column.
             num_rows -= num_empty_rows
         if not is_description(file.path):  # A long README must not hide that the data beside it is unusable.

@@ -70,9 +70,10 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
 def _find_splits_by_name(files: Sequence[DataFile], skipped: dict[str, str], *, for_scoring: bool) -> dict[str, str]:
     """Return the split of each file that is used, and add the others to `skipped`."""
     # What all names start with, such as the host of URLs, says nothing about splits.
-    common_start = os.path.commonprefix([file.path for file in files])  # noqa: RUF071 (These may be URLs.)
-    prefix_length = common_start.rfind("/") + 1
-    paths = {file.name: file.path[prefix_length:] for file in files}
+    data_paths = [file.path for file in files if not layout.is_description(file.path)]
+    common_start = os.path.commonprefix(data_paths)  # noqa: RUF071 (These may be URLs.)
+    prefix = common_start[: common_start.rfind("/") + 1]
+    paths = {file.name: file.path.removeprefix(prefix) for file in files}
     sizes = {paths[file.name]: file.num_bytes for file in files}
     splits = layout.find_splits(sizes)
     unused = layout.find_unused(sizes, splits, for_scoring=for_scoring)

@@ -20,6 +20,7 @@ from spikemesh.lm.tokenizer.protocol import Messages
 FEATHER_MAGIC = b"ARROW1\0\0"
 
 MAX_LISTED_COLUMNS = 8
+LONG_LIST_ITEMS = 200
 
 MAX_ROW_BYTES = 32 << 20
 MAX_ROW_VALUES = 1_000_000
@@ -44,6 +45,16 @@ class Conversation(NamedTuple):
     plain_text: bytes
 
 
+class JoinedList(bytes):
+    """The text of a list that is so long that its items may have been meant as rows."""
+
+
+class BrokenArray(DataError):
+    """Bad syntax has cost the rest of a JSON file, which is estimated to have `num_lost_rows`."""
+
+    num_lost_rows = 1
+
+
 Row = bytes | Conversation | DataError
 """The text of a document, or the reason why a row has none."""
 
@@ -59,7 +70,9 @@ def _read_row(row: object, column: str) -> Row:
         return DataError("a row is nested too deeply")
     data = text.encode(errors="replace")
     messages = list(map(_to_message, value)) if isinstance(value, list) else []
-    return Conversation(messages, data) if data and messages and all(messages) else data
+    if data and messages and all(messages):
+        return Conversation(messages, data)
+    return JoinedList(data) if isinstance(value, list) and len(value) >= LONG_LIST_ITEMS else data
 
 
 def _to_message(item: object) -> dict[str, object]:
@@ -101,6 +114,15 @@ def _explain_missing_text(row: object, column: str) -> DataError:
     if isinstance(row.get(column), bytes):
         return DataError(f"{problem}, but bytes that are not text in UTF-8.", hint="Select another column (--column).")
     names = ", ".join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))
+    if column in row:
+        kind = (
+            "a list with other items"
+            if isinstance(row[column], list)
+            else f"a value of type {type(row[column]).__name__}"
+        )
+        problem = f"{problem}, but {kind}"
+    if isinstance(row.get(column), Mapping) and all(str(key).isdigit() for key in row[column]):
+        return DataError(f"{problem}. If pandas wrote the file, use `to_json(NEW, orient='records', lines=True)`.")
     problem = f"{problem} (its columns are {names})."
     lengths = {name: len(text) for name, value in row.items() if (text := _to_text(value))}
     if lengths:
@@ -192,6 +214,7 @@ def iter_json_values(stream: IO[bytes], column: str) -> Iterator[Row]:
     is_array = text.startswith("[")
     position = 1 if is_array else 0
     number = 1
+    num_parsed_chars = 0
     while True:
         row_start = JSON_ROW_START.search(text, position)
         position = row_start.start() if row_start else len(text)
@@ -207,16 +230,22 @@ def iter_json_values(stream: IO[bytes], column: str) -> Iterator[Row]:
             continue
 
         # The row may only be incomplete so far. Doubling its text keeps the time for all attempts linear.
+        num_parsed_chars += position
         text = text[position:]
         position = 0
         more = source.read(max(JSON_BLOCK_BYTES, min(len(text), MAX_ROW_BYTES - len(text))))
         if not more and not text and not is_array:
             return
-        if not more:
-            raise DataError(f"row {number}: not JSON, or cut short ({reason}). If it is plain text, rename it to .txt.")
         text += more
-        if len(text) > MAX_ROW_BYTES or _has_too_many_values(text):
-            raise DataError(f"row {number}: not JSON ({reason}), or {REASON_TOO_LARGE}")
+        if not more:
+            remedy = "If it is plain text, rename it to .txt." if number == 1 else "Repair it to use the later rows."
+            broken = BrokenArray(f"row {number}: not JSON, or cut short ({reason}). {remedy}")
+        elif len(text) > MAX_ROW_BYTES or _has_too_many_values(text):
+            broken = BrokenArray(f"row {number}: not JSON ({reason}), or {REASON_TOO_LARGE}")
+        else:
+            continue
+        broken.num_lost_rows = max(1, (number - 1) * len(text) // max(1, num_parsed_chars))
+        raise broken
     if text[position + 1 :].strip() or source.read(JSON_BLOCK_BYTES).strip():
         raise DataError("it continues after its JSON array. If each line is a row, rename it to .jsonl.")
 
