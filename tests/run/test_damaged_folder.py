@@ -19,9 +19,11 @@ from spikemesh.errors import StoreCorrupt, first_expected_error
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path, write_with_backup
-from spikemesh.run.folder import DATASET, RunFolder
+from spikemesh.run.costs.consent import accept_costs
+from spikemesh.run.folder import DATASET, Origin, RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.keys import get_public_ticket
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
 from spikemesh.run.session import NodeSession
@@ -133,6 +135,8 @@ def add_rare_files(folder: RunFolder) -> None:
     """Add the files that only some nodes have."""
     folder.write_peers(folder.read_peers())
     write_with_backup(folder.path / DATASET, b'{"data": "/data"}')
+    folder.write_origin(Origin(get_public_ticket(folder)))
+    accept_costs(folder, read_records(folder.path).roster)
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")
     dataset_files = ("position.json", "data-cache/0.00", "validation.msgpack")

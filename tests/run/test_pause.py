@@ -68,7 +68,7 @@ def test_node_stops_cleanly_at_its_time_limit(
     tmp_path: Path,
 ) -> None:
     folder = create_fake_run(tmp_path)
-    monkeypatch.setattr("spikemesh.run.startup.parse_duration", lambda value: {"2h": 0.1}[value])
+    monkeypatch.setattr("spikemesh.run.join.parse_duration", lambda value: {"2h": 0.1}[value])
     for flags in (
         ["--for", "2h", "--hours", "22-7", "--max-mbit", "2"],
         [],

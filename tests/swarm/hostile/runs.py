@@ -29,6 +29,8 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, Sync
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
+from spikemesh.swarm.roles.guest_places import MIN_GRACE_S
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.utils.files.scratch import Blob
@@ -212,7 +214,8 @@ class Attacker:
     async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
         """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
         outcomes: dict[Record, Rejection | None] = {}
-        for _ in range(300):
+        # A key that falls silent keeps its place for a while, so many keys get their turns in groups.
+        for _ in range(300 + int(MIN_GRACE_S) * (len(records) // MAX_NEW_KEYS)):
             first_open = {record.body.signer: record for record in reversed(records) if record not in outcomes}
             if not first_open:
                 return [outcomes[record] for record in records]

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, UnsupportedFormat
 from spikemesh.swarm.codec import (
+    MAX_OTHER_SEALERS,
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
@@ -35,7 +36,6 @@ from spikemesh.swarm.codec import (
     encode_genesis,
     encode_message,
 )
-from spikemesh.swarm.codec.messages import MAX_OTHER_SEALERS
 from spikemesh.swarm.crdt import SyncMessage
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend

@@ -125,6 +125,10 @@ PRESET_HELP = (
 )
 
 
+def complete_device() -> list[str]:
+    return ["auto", "cpu", "cuda", "mps"]
+
+
 def complete_preset() -> list[str]:
     """Return the preset names for shell completion. If none of them matches, the shell completes a file name."""
     return [*PRESET_NAMES]

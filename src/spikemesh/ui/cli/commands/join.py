@@ -43,6 +43,7 @@ from spikemesh.ui.cli.options import (
     Precision,
     check_dashboard_options,
     check_threads,
+    complete_device,
     parse_bucket_urls,
     parse_relays,
     start_dashboard,
@@ -133,7 +134,9 @@ def join(
         ),
     ] = None,
     name: Annotated[str | None, _option(COMMON, "Public name under which your work is credited.")] = None,
-    device: Annotated[str | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.", metavar="NAME")] = None,
+    device: Annotated[
+        str | None, _option(COMMON, f"{DEVICE_HELP} Default: auto.", metavar="NAME", autocompletion=complete_device)
+    ] = None,
     hours: Annotated[
         str | None, _option(COMMON, "Train only in these local hours, such as 22-7 or 12-13,18:30-24. Default: all.")
     ] = None,
