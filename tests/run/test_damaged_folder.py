@@ -20,9 +20,8 @@ from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path, write_with_backup
 from spikemesh.run.costs.consent import accept_costs
-from spikemesh.run.folder import DATASET, Origin, RunFolder
+from spikemesh.run.folder import DATASET, ORIGIN, RunFolder
 from spikemesh.run.join import JoinPlan, prepare_join, run_node
-from spikemesh.run.keys import get_public_ticket
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.run.pause import Pause
@@ -135,7 +134,7 @@ def add_rare_files(folder: RunFolder) -> None:
     """Add the files that only some nodes have."""
     folder.write_peers(folder.read_peers())
     write_with_backup(folder.path / DATASET, b'{"data": "/data"}')
-    folder.write_origin(Origin(get_public_ticket(folder)))
+    write_with_backup(folder.path / ORIGIN, b"{}")  # A real ticket would name a peer.
     accept_costs(folder, read_records(folder.path).roster)
     folder.write_pause(Pause(since_s=0, for_s=1))
     Identity.generate().save(folder.path / "identity-00.key")

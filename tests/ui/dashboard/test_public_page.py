@@ -168,7 +168,7 @@ def test_page_follows_steering(folder: RunFolder, text: Path) -> None:
     assert raised["usage"] == first["public"]["usage"], "the costs were already those of a whole day"
 
     with serve_dataset({"a.txt": b"".join(map(Path.read_bytes, sorted(text.iterdir())))}) as server:
-        run.steer(round_s=300, data=server.get_url("a.txt"))
+        run.steer(round_s=300, data=server.get_url("a.txt"), accept_data=True)
     last = parse_state(render(folder))
     assert last["public"]["usage"]["upload_bytes"] < raised["usage"]["upload_bytes"]
     assert "127.0.0.1" in last["public"]["dataset"]
