@@ -22,6 +22,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.atomic import make_folder
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import open_reader, remove_file
+from spikemesh.utils.system.memory import release_freed_memory
 
 MAX_CACHE_BYTES = 2 * 10**9
 """The cache stays below this size, because a piece and the pieces that a stream keeps open are limited."""
@@ -69,6 +70,7 @@ class PieceCache:
         with os_errors("creating", self._folder):
             make_folder(self._folder)
         write_file_atomic(path, self._encode_piece(index), private=True)  # The text may be private.
+        release_freed_memory()  # The decoders leave gaps in the heap, which would grow from piece to piece.
         self.reader.check_mostly_usable()
         with os_errors("reading", path):
             return _open_piece(path)[0]
