@@ -116,7 +116,7 @@ def start(world: Homes) -> None:
 
 
 def go_away(world: Homes, report: Report, name: str, leave: Callable[[], None], come_back: Callable[[], None]) -> None:
-    """Take the sealer away while it holds an update of each guest, which is the worst moment."""
+    """Take the sealer away around the end of a round. Whether its batch has been published depends on timing."""
     guests = [guest for guest in world.guests if guest.is_running]
     world.wait_for_credit(guests, 1)
     old_tokens = {guest: guest.read_statistics().num_own_tokens for guest in guests}
