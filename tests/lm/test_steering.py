@@ -168,7 +168,9 @@ def test_higher_costs_wait_for_consent(server: DatasetServer, tmp_path: Path, ru
             wait_for_hold(guest, is_held=False)
 
             old_tokens = founder.settings().num_tokens
-            founder.steer(round_s=0.1, tokens=old_tokens + 1)
+            founder.steer(round_s=0.1)
+            wait_for_hold(guest, is_held=True)
+            founder.steer(tokens=old_tokens + 1)
             wait_for_budget(founder)
 
         # A start includes catching up, and is no consent. A newcomer has seen the new costs.
