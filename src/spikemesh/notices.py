@@ -129,6 +129,7 @@ class Code(StrEnum):
     JOINED_WITH_OTHER_DATA = auto()
     OWN_UPDATE_WITHHELD = auto()
     OWN_UPDATE_UNUSED = auto()
+    ROUND_DISCARDED = auto()
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
     RUN_REOPENED = auto()

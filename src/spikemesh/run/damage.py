@@ -74,7 +74,7 @@ class Recovery:
             return None
         if now_s < self._last_repair_s + MIN_REPAIR_PERIOD_S:
             return None
-        if not self._folder.has_genesis:  # Whoever deletes the whole folder does not want it back.
+        if not self._folder.has_genesis:  # A user who deletes the whole folder does not want it back.
             return None
         self._last_repair_s = now_s
         text = f"restarting to repair the node's folder, after this error: {error.problem}"

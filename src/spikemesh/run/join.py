@@ -290,7 +290,7 @@ async def _train(session: NodeSession, worker: Worker) -> None:
 
 
 async def _follow(session: NodeSession) -> None:
-    """On a node that does not train, say whenever the run has finished or goes on again. Run until canceled."""
+    """On a node that does not train, say whenever the run has finished or resumes. Run until canceled."""
     node = session.node
     while True:
         await node.admission.wait_for(lambda: node.ledger.records.is_budget_spent)

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.errors import DataError
+from spikemesh.notices import Code
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.moderation import AddSealer, Steer
 from tests.support.sim.guests import QuadraticModel
@@ -40,11 +41,15 @@ def test_guest_drops_its_local_weights_after_a_steep_cut(tmp_path: Path, new_rat
         await mesh.join(0, pooling=model.pooling)
         guest = await start_guest(mesh, model, tmp_path)
         learner = guest.trainer.learner
-        with mock.patch.object(learner, "reset", wraps=learner.reset) as reset:
+        with (
+            mock.patch.object(learner, "reset", wraps=learner.reset) as reset,
+            mock.patch.object(guest.node.events, "emit") as emit,
+        ):
             for rate in (1.0, new_rate):
                 await mesh.decide(Steer(Settings(learning_rate=rate)))
                 await guest.wait_for_credit(mesh, 3)
         assert reset.call_count == num_resets
+        assert sum(call.args[0].code is Code.ROUND_DISCARDED for call in emit.call_args_list) == num_resets
 
     run_public(scenario, make_genesis())
 

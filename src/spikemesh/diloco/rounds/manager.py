@@ -235,13 +235,16 @@ class RoundManager:
 
     def take_weights(self) -> Vector:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
-        old_rollback_id = self.rollback_id
+        old_records = self.records
         theta = self._materialize(self._ledger.replica)
-        if self.rollback_id != old_rollback_id:
+        if self.rollback_id != old_records.manifest.body.rollback_id:
             self._read_position()
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
+        elif self.is_spoiled_since(old_records):
+            text = "discarding the unfinished round, because the admin has cut the learning rate by more than half"
+            self._node.events.emit(Notice.info(Code.ROUND_DISCARDED, text))
         return theta
 
     def is_spoiled_since(self, old: RecordSet) -> bool:

@@ -41,7 +41,7 @@ def iter_capacity_rows(preset: Preset, plan: RunPlan) -> Iterator[tuple[str, str
         yield "with longer rounds", f"{describe(options[best_s])} (--set outer.round_s={best_s})"
     yield (
         "with another sealer",
-        f"{describe(replan(num_sealers + 1, preset.outer.round_s))}, and the run goes on while one is offline",
+        f"{describe(replan(num_sealers + 1, preset.outer.round_s))}, and the run continues while one is offline",
     )
     relayed = format_bytes(round(86_400 * sealers.relay_bytes_per_s))
     yield "with your own relay", "no more places, but guests escape the rate limits of the public relays"
