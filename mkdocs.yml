@@ -130,6 +130,7 @@ nav:
           - design/failures.md
           - design/bucket.md
           - design/speedup.md
+          - design/ladder.md
           - design/installer.md
           - design/windows-build.md
           - design/limits.md

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.model.quality_parts import byte_model
 from docs.results import (
     FIGURE,
     FigureError,
@@ -29,12 +28,6 @@ ROOT = Path(__file__).parent.parent
 PAGE = (ROOT / "docs" / "benchmarks" / "index.md").read_text()
 DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchmarks" / "results").glob("*.json")}
 RESULTS = load_results(ROOT / "benchmarks" / "results")
-
-# These rows quote models that only an earlier commit can train.
-EARLIER_ROWS = [
-    f"| Spiking model that reads bytes | {byte_model.LOSS:.3f} |",
-    f"| Best transformer that reads bytes | {byte_model.TRANSFORMER_LOSS:.3f} |",
-]
 
 EXAMPLES = {
     "a:loss": Result(1.0, "nats per byte", None, holds=True),
@@ -54,7 +47,7 @@ def test_every_table_of_results_is_generated(name: str) -> None:
     headers = {line for line, next_line in itertools.pairwise(lines) if next_line.startswith("|--")}
     rows = [line for line in lines if line.startswith("| ") and line not in headers]
     typed_rows = [row for row in rows if "<!--" not in row]
-    assert typed_rows == (EARLIER_ROWS if name == "docs/benchmarks/index.md" else [])
+    assert typed_rows == []
 
 
 @pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md", "docs/claims.md"])

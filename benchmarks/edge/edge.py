@@ -7,7 +7,7 @@
     fuzzing     Feed the runtime a million mutated model files, under AddressSanitizer and UBSan.
 
 The timings need an idle machine. The runtime reads test text one token at a time and computes all logits, without
-sampling. The benchmark `quality` compares it with llama.cpp.
+sampling. The benchmark `ladder` compares it with llama.cpp.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import Path
 import torch
 
 from benchmarks import ROOT
+from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
 from benchmarks.edge.parts.arm import report_arm
 from benchmarks.edge.parts.bandwidth import report_bandwidth
 from benchmarks.edge.parts.chromium import report_chromium
 from benchmarks.edge.parts.fuzzing import report_fuzzing
 from benchmarks.edge.parts.shipped import report_shipped
-from benchmarks.model.quality_parts.corpora import Stories
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 
 FOLDER = ROOT / "build" / "edge"

@@ -12,7 +12,7 @@ The parts are:
     extension  the loss of a finished run whose budget is doubled (12 minutes)
 
 The first six use a loopback stand-in for the Hugging Face Hub. It makes its dataset of the books of the benchmark
-`quality`. Except for `estimates`, that takes a minute the first time, and leaves a file of 2 GB in build/open_data.
+`ladder`. Except for `estimates`, that takes a minute the first time, and leaves a file of 2 GB in build/open_data.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks import ROOT
+from benchmarks.common.corpora import Books
 from benchmarks.common.report import Report
-from benchmarks.model.quality_parts.corpora import Books
 from benchmarks.swarm.open_data_parts import estimates, nodes, overlap, waiting
 from benchmarks.swarm.open_data_parts.hub import MadeUpDataset
 from benchmarks.swarm.support import budget

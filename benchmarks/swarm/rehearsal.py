@@ -27,9 +27,9 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.cache import Rerun, add_rerun_option, describe_training, load_or_measure
+from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
-from benchmarks.model.quality_parts.corpora import Stories
-from benchmarks.model.quality_parts.lab import BPB
+from benchmarks.model.ladder_parts.lab import BPB
 from benchmarks.swarm.rehearsal_parts.baseline import train_centralized
 from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import Plan, Rehearsal

@@ -13,9 +13,9 @@ from gguf import GGMLQuantizationType as GGMLType
 from benchmarks.edge.parts.bandwidth import LOOPS
 from benchmarks.edge.parts.shipped import CHUNK_TOKENS, score_in_runtime, score_in_torch
 from benchmarks.edge.parts.timing import build_runtime_timer, build_timer, compute_text_speeds, start_timer
-from benchmarks.model.quality_parts.gguf_file import read_gguf, write_gguf
-from benchmarks.model.quality_parts.llama_cpp import require_vector_instructions
-from benchmarks.model.quality_parts.speed import Point, choose_fastest
+from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
+from benchmarks.model.ladder_parts.llama_cpp import require_vector_instructions
+from benchmarks.model.ladder_parts.speed import Point, choose_fastest
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE

@@ -24,7 +24,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import parquet
 
-from benchmarks.model.quality_parts.corpora import Books
+from benchmarks.common.corpora import Books
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset

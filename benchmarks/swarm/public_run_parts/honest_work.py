@@ -13,9 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from benchmarks.common.corpora import Stories
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
-from benchmarks.model.quality_parts.corpora import Stories
 from benchmarks.swarm.speedup_parts.runs import Lab, SwarmRun, describe_swarm, make_swarm
 from benchmarks.swarm.speedup_parts.setups import SPIKING
 from benchmarks.swarm.support.emulation import Outcome, Swarm, Volunteer, make_key

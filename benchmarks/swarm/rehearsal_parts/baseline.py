@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.model.quality_parts.corpora import Stories
-from benchmarks.model.quality_parts.lab import prepare_process
+from benchmarks.common.corpora import Stories
+from benchmarks.model.ladder_parts.lab import prepare_process
 from benchmarks.model.support.short_training import train
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.family import load_module

@@ -12,8 +12,8 @@ from typing import Any, Literal
 import torch
 
 from benchmarks.common.cache import Rerun, describe_training, load_or_measure
+from benchmarks.common.corpora import Books, WikiText
 from benchmarks.common.datasets import InMemoryDataset
-from benchmarks.model.quality_parts.corpora import Books, WikiText
 from benchmarks.model.support.baselines import Shape
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
 from benchmarks.swarm.support import emulation

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from benchmarks.common.corpora import WikiText
 from benchmarks.common.datasets import InMemoryDataset
-from benchmarks.model.quality_parts.corpora import WikiText
 from benchmarks.model.support.processes import LOCAL, create_run
 from benchmarks.swarm.support.emulation import LATENCY_STEPS, Swarm, make_members
 from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text

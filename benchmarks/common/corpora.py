@@ -1,0 +1,89 @@
+"""The texts on which models are compared. Each has the splits train, valid and test."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar, Literal
+
+Split = Literal["train", "valid", "test"]
+
+
+@dataclass(frozen=True)
+class WikiText:
+    """Tokenized WikiText-2, as three text files in `folder`."""
+
+    folder: Path
+    name: ClassVar = "wikitext"
+    SHA256_PREFIXES: ClassVar = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
+
+    def read(self, split: Split) -> list[bytes]:
+        """Return a split as one document. Raise `ValueError` if its file is missing or holds other text."""
+        names = f"{split}.txt", f"{split}.txt.gz", f"wiki.{split}.tokens"
+        return [_read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "wikitext-2-v1")]
+
+
+@dataclass(frozen=True)
+class Books:
+    """Children's books from Project Gutenberg, as JSON lines with one chapter each, in random order."""
+
+    folder: Path
+    name: ClassVar = "books"
+    SHA256_PREFIXES: ClassVar = {"train": "31b1cf9e592d5099", "valid": "2a6ec0f03f355a83", "test": "417a411805027d8a"}
+
+    def read(self, split: Split) -> list[bytes]:
+        """Return the chapters of a split. Raise `ValueError` if its file is missing or holds other text."""
+        stem = "train-1" if split == "train" else split
+        names = f"{stem}.jsonl", f"{stem}.jsonl.gz"
+        lines = _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "our selection of books")
+        return [json.loads(line)["text"].encode() for line in lines.splitlines()]
+
+
+@dataclass(frozen=True)
+class Stories:
+    """A sample of TinyStories (Eldan and Li 2023), as JSON lines with one story each, in random order.
+
+    Attributes:
+        percent: How much of the training split to use.
+        books: If given, the training split also has a third as much text from these books.
+    """
+
+    folder: Path
+    percent: int = 100
+    books: Books | None = None
+    SHA256_PREFIXES: ClassVar = {"train": "7b8c4cbf0651815a", "valid": "353347a156161031", "test": "b1154b1ebc59b547"}
+
+    @property
+    def name(self) -> str:
+        return f"stories{self.percent}" if self.books is None else f"stories{self.percent}_and_books"
+
+    def read(self, split: Split) -> list[bytes]:
+        """Return the stories of a split. Raise `ValueError` if its file is missing or holds other text."""
+        names = f"{split}.jsonl", f"{split}.jsonl.gz"
+        lines = _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "our sample of TinyStories")
+        stories = [json.loads(line)["text"].encode() for line in lines.splitlines()]
+        if split != "train":
+            return stories
+        stories = stories[: len(stories) * self.percent // 100]
+        if self.books is None:
+            return stories
+        chapters = self.books.read("train")
+        num_chapters = round(len(chapters) * sum(map(len, stories)) / 3 / sum(map(len, chapters)))
+        return stories + chapters[:num_chapters]
+
+
+def _read_known_file(folder: Path, names: tuple[str, ...], sha256_prefix: str, source: str) -> bytes:
+    """Read and unpack the first of `names` that exists, and check its hash."""
+    advice = "docs/how-to/wikitext.md describes the data"
+    if not folder.is_dir():
+        raise ValueError(f"there is no folder {folder.resolve()}. Pass the folder with the splits of {source}")
+    path = next((folder / name for name in names if (folder / name).is_file()), None)
+    if path is None:
+        raise ValueError(f"{folder} has no {' or '.join(names)}. {advice}")
+    text = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+    if not hashlib.sha256(text).hexdigest().startswith(sha256_prefix):
+        raise ValueError(f"{path} is not from {source}, so its results would not be comparable. {advice}")
+    return text

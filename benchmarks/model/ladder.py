@@ -1,0 +1,130 @@
+"""Measure how much more compute the spiking model needs than a Llama-style transformer, for the same loss.
+
+    tune      Tune both models on the books, with ten trials of four minutes each (90 CPU minutes).
+    rungs     Train both for 15 and for 60 minutes, and report the compute multiplier (three CPU hours).
+    llama     Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
+    tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
+
+A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time, so it
+may share the machine, but all runs must use the same kind of CPU. `llama` needs an idle machine.
+
+The result of each finished run is cached in benchmarks/results/ladder, under a hash of its settings. Its model is kept
+in --models. An interrupted run starts again from the beginning. docs/design/ladder.md explains the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+from functools import cache, partial
+from pathlib import Path
+from typing import get_args
+
+from benchmarks import ROOT
+from benchmarks.common.cache import add_rerun_option
+from benchmarks.common.corpora import Books, Split
+from benchmarks.common.report import RESULTS, Report
+from benchmarks.model.ladder_parts.curves import Rung, estimate_cpu_s, plot_curves
+from benchmarks.model.ladder_parts.lab import BPB, Lab, Result, prepare_process
+from benchmarks.model.ladder_parts.recipes import RUNGS_S, SPIKING, TRANSFORMER, Recipe
+from benchmarks.model.ladder_parts.speed import report_against_llama_cpp
+from benchmarks.model.ladder_parts.tuning import find_best, tune
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.presets import PRESET_NAMES, load_preset
+from spikemesh.models.spiking.family import SpikingFamily
+from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.utils.system.process import usable_cores
+
+
+def climb(lab: Lab, start: Recipe) -> dict[Recipe, Result]:
+    """Tune a family, and return its run at each rung. All choices use the validation split."""
+    _, middle_s, top_s = RUNGS_S
+    measure = cache(lab.measure)  # With --rerun, the lab would train a recipe each time that it is asked for it.
+    tuned = find_best(tune(start, lambda recipe: measure(recipe)["valid"])).recipe
+    # A short run may prefer another optimizer than a long one, so the middle rung chooses again.
+    chosen = min(tuned, tuned.switch_optimizer(), key=lambda recipe: measure(recipe.scale_to(middle_s))["valid"])
+    recipes = tuned, chosen.scale_to(middle_s), chosen.scale_to(top_s)
+    return {recipe: measure(recipe) for recipe in recipes}
+
+
+def run_tune(report: Report, lab: Lab) -> None:
+    for trials in lab.map(partial(tune, validate=lab.validate), [SPIKING, TRANSFORMER]):
+        best = find_best(trials)
+        for trial in trials:
+            note = "validation split; chosen" if trial is best else "validation split"
+            report.record(f"{trial.recipe.kind}.{trial.name}", trial.bits_per_byte, BPB, note=note)
+
+
+def run_rungs(report: Report, lab: Lab) -> None:
+    our_runs, their_runs = lab.map(partial(climb, lab), [SPIKING, TRANSFORMER])
+    cpus = sorted({result["cpu"] for result in (our_runs | their_runs).values()})
+    if len(cpus) > 1:
+        raise SystemExit(f"The times of runs on {' and '.join(cpus)} cannot be compared. Add --rerun.")
+
+    ours = report_curve(report, our_runs)
+    theirs = report_curve(report, their_runs)
+    for rung in ours:
+        their_s = estimate_cpu_s(theirs, rung.loss)
+        method = "interpolated" if RUNGS_S[0] <= their_s <= RUNGS_S[-1] else "extrapolated"
+        note = f"the transformer reaches this loss in {their_s:,.0f} s ({method})"
+        report.record(f"multiplier.{rung.cpu_s}s", rung.cpu_s / their_s, "times the compute", note=note)
+    if report.arguments.commit:
+        plot_curves({"spiking model": ours, "transformer": theirs}, RESULTS / "ladder.svg")
+
+
+def report_curve(report: Report, runs: dict[Recipe, Result]) -> list[Rung]:
+    curve = []
+    for recipe, result in runs.items():
+        training = f"{result['num_bytes'] / 1e6:.1f} MB with {recipe.train.optimizer}"
+        note = f"test split; {result['num_parameters']:,} parameters; {training}; {recipe.name}"
+        report.record(f"{recipe.kind}.{recipe.cpu_s}s.loss", result["test"], BPB, note=note)
+        curve.append(Rung(recipe.cpu_s, result["test"]))
+    return curve
+
+
+def run_llama(report: Report, lab: Lab) -> None:
+    our_runs, their_runs = lab.map(partial(climb, lab), [SPIKING, TRANSFORMER])
+    *_, ours = our_runs
+    *_, theirs = their_runs
+    report_against_llama_cpp(
+        report,
+        lab.find_model(ours),
+        lab.find_model(theirs),
+        lab.books.read("test"),
+        lab.folder,
+        window=theirs.train.seq_len,
+        num_turns=report.arguments.turns,
+    )
+
+
+def run_tokens(report: Report, lab: Lab) -> None:
+    train_text = ConcatenatedText(lab.books.read("train"))
+    chapters = lab.books.read("test")
+    for vocab_size in sorted({load_preset(name).model.vocab_size for name in PRESET_NAMES}):
+        tokenizer = add_tokenizer(SpikingFamily(ModelConfig(vocab_size=vocab_size)), train_text).tokenizer
+        bytes_per_token = sum(map(len, chapters)) / sum(len(tokenizer.encode(chapter)) for chapter in chapters)
+        report.record(f"vocabulary{vocab_size}", bytes_per_token, "bytes per token", note="test split")
+
+
+PARTS = {"tune": run_tune, "rungs": run_rungs, "llama": run_llama, "tokens": run_tokens}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=PARTS)
+    parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="default: %(default)s")
+    parser.add_argument("--models", type=Path, default=ROOT / "build" / "ladder", help="default: build/ladder")
+    parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at a time; default: one per core")
+    parser.add_argument("--turns", type=int, default=100, help="repeats of each timing; default: 100")
+    add_rerun_option(parser)
+    report = Report(__file__, parser=parser)
+    arguments = report.arguments
+    books = Books(arguments.books)
+    try:
+        for split in get_args(Split):
+            books.read(split)
+    except ValueError as error:
+        parser.error(str(error))
+    prepare_process()
+    PARTS[arguments.part](report, Lab(books, arguments.models, arguments.jobs, arguments.rerun))
+    return report.finish(arguments.part)

@@ -1,0 +1,52 @@
+"""Train a recipe with the product's trainer on one thread, until its CPU time is spent."""
+
+from __future__ import annotations
+
+import time
+from typing import NamedTuple
+
+import torch
+
+from benchmarks.model.ladder_parts.recipes import Recipe
+from benchmarks.model.support.short_training import make_initial_weights
+from benchmarks.model.support.transformer_family import TransformerLM
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.lm.create import add_tokenizer
+from spikemesh.lm.data import Text
+from spikemesh.lm.train import Batch, Trainer
+from spikemesh.models.spiking.memory import MAX_CALIBRATION_LENGTH
+from spikemesh.models.spiking.model import SpikingLM
+
+
+class Totals(NamedTuple):
+    """How much a model has trained."""
+
+    num_steps: int
+    num_bytes: int
+
+
+def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM, Totals]:
+    """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
+    family = add_tokenizer(recipe.family_class(recipe.model), text)
+    theta0 = make_initial_weights(family, text, seq_len=MAX_CALIBRATION_LENGTH, seed=recipe.seed)
+    trainer = Trainer(family, recipe.train, OuterConfig(), theta0, text, seed=recipe.seed)
+    trainer.step.optimizer.in_swarm = False
+    trainer.batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
+    model = trainer.model
+    assert isinstance(model, SpikingLM | TransformerLM)
+
+    if isinstance(model, TransformerLM):  # The spiking model has C++ kernels, so its rival is compiled too.
+        torch.compiler.reset()  # After a few models of different shapes, torch would stop compiling.
+        for layer in model.decoder.layers:
+            layer.compile(dynamic=False)
+        # The first call compiles, which must not count as training time.
+        tokens = torch.zeros(recipe.train.batch_size, recipe.train.seq_len + 1, dtype=torch.int64)
+        trainer.step.model.backward(Batch(tokens))
+
+    num_steps = 0
+    num_bytes = 0
+    start_s = time.process_time()
+    while (progress := (time.process_time() - start_s) / recipe.cpu_s) < 1:
+        num_bytes += trainer.train_step(progress).num_bytes
+        num_steps += 1
+    return model, Totals(num_steps, num_bytes)

@@ -1,1 +1,0 @@
-"""Trains, scores and times the models of the `quality` benchmark."""
