@@ -44,35 +44,16 @@ class Books:
 
 @dataclass(frozen=True)
 class Stories:
-    """A sample of TinyStories (Eldan and Li 2023), as JSON lines with one story each, in random order.
-
-    Attributes:
-        percent: How much of the training split to use.
-        books: If given, the training split also has a third as much text from these books.
-    """
+    """A sample of TinyStories (Eldan and Li 2023), as JSON lines with one story each, in random order."""
 
     folder: Path
-    percent: int = 100
-    books: Books | None = None
     SHA256_PREFIXES: ClassVar = {"train": "7b8c4cbf0651815a", "valid": "353347a156161031", "test": "b1154b1ebc59b547"}
-
-    @property
-    def name(self) -> str:
-        return f"stories{self.percent}" if self.books is None else f"stories{self.percent}_and_books"
 
     def read(self, split: Split) -> list[bytes]:
         """Return the stories of a split. Raise `ValueError` if its file is missing or holds other text."""
         names = f"{split}.jsonl", f"{split}.jsonl.gz"
         lines = _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "our sample of TinyStories")
-        stories = [json.loads(line)["text"].encode() for line in lines.splitlines()]
-        if split != "train":
-            return stories
-        stories = stories[: len(stories) * self.percent // 100]
-        if self.books is None:
-            return stories
-        chapters = self.books.read("train")
-        num_chapters = round(len(chapters) * sum(map(len, stories)) / 3 / sum(map(len, chapters)))
-        return stories + chapters[:num_chapters]
+        return [json.loads(line)["text"].encode() for line in lines.splitlines()]
 
 
 def _read_known_file(folder: Path, names: tuple[str, ...], sha256_prefix: str, source: str) -> bytes:
