@@ -17,7 +17,6 @@ class WikiText:
     """Tokenized WikiText-2, as three text files in `folder`."""
 
     folder: Path
-    name: ClassVar = "wikitext"
     SHA256_PREFIXES: ClassVar = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
 
     def read(self, split: Split) -> list[bytes]:
@@ -31,7 +30,6 @@ class Books:
     """Children's books from Project Gutenberg, as JSON lines with one chapter each, in random order."""
 
     folder: Path
-    name: ClassVar = "books"
     SHA256_PREFIXES: ClassVar = {"train": "31b1cf9e592d5099", "valid": "2a6ec0f03f355a83", "test": "417a411805027d8a"}
 
     def read(self, split: Split) -> list[bytes]:

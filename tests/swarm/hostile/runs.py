@@ -214,7 +214,7 @@ class Attacker:
     async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
         """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
         outcomes: dict[Record, Rejection | None] = {}
-        # A key that stops asking keeps its place for a while, so many keys get their turns in groups.
+        # A key that stops asking keeps its place for a while, so the sealer admits many keys in batches.
         for _ in range(300 + int(MIN_GRACE_S) * (len(records) // MAX_NEW_KEYS)):
             first_open = {record.body.signer: record for record in reversed(records) if record not in outcomes}
             if not first_open:
