@@ -19,7 +19,7 @@ nanobind_add_module(_native NB_STATIC STABLE_ABI ${CPP}/module.cpp
   ${CPP}/merge/bind_combine.cpp
   ${CPP}/delta/bind_delta.cpp
   ${CPP}/spiking/bind_copy_head.cpp ${CPP}/spiking/bind_conv.cpp
-  ${CPP}/spiking/bind_fast_weights.cpp ${CPP}/spiking/bind_lif.cpp ${CPP}/spiking/bind_runtime.cpp)
+  ${CPP}/spiking/bind_recurrence.cpp ${CPP}/spiking/bind_lif.cpp ${CPP}/spiking/bind_runtime.cpp)
 
 add_subdirectory(${CPP} kernels)
 foreach(kernels IN LISTS KERNELS)

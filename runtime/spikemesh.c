@@ -6,7 +6,7 @@
 //     each block:
 //         a    = LIF(conv(norm(u)))
 //         x, g = W_in a
-//         h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
+//         h    = LIF([norm(x * silu(g)), norm(recurrence(W_memory a))])
 //         u    = u + W_out h
 //     logits = copy_head(W_logits LIF(conv(norm(fold(u)))))
 //
@@ -53,13 +53,6 @@ void SM_FREE(void *memory);
 enum {
     COPY_WINDOW = 1024,  // how many tokens the copy head looks back
     MASK_BITS = 64,      // how many neurons are searched for events at once
-
-    // A head of the fast weights has keys in groups, and stores a row of values for each key.
-    NUM_KEY_GROUPS = 8,
-    KEYS_PER_GROUP = 8,
-    NUM_KEYS = NUM_KEY_GROUPS * KEYS_PER_GROUP,
-    HEAD_WIDTH = 32,
-    HEAD_INPUTS = NUM_KEYS + HEAD_WIDTH + 1,  // a score per key, the values to store, and a gate
 };
 
 typedef enum { FLOAT32, INT8, INT4 } Format;
@@ -77,7 +70,7 @@ typedef struct {
     int max_event;
     bool gate;
     bool norm;
-    int fast_weight_heads;
+    int d_memory;
     int copy_length;
 } Config;
 
@@ -120,17 +113,17 @@ typedef struct {
     Neurons neurons;
 } Input;
 
-// One head of a block's associative memory.
+// A block's gated recurrence: a moving average per channel, whose forget gate depends on the token.
 typedef struct {
-    float rows[NUM_KEYS][HEAD_WIDTH];
-    int winners[NUM_KEY_GROUPS];  // the keys that won at the latest step
-} FastWeights;
+    const float *biases;  // of the gates
+    float *averages;
+} Memory;
 
 typedef struct {
     Input input;
     Matrix w_in;
     Matrix w_memory;
-    FastWeights *heads;
+    Memory memory;
     Neurons hidden;
     Matrix w_out;
 } Block;
@@ -528,53 +521,6 @@ static void fold(sm_model *model) {
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// Fast weights: an associative memory with the delta rule (Schlag, Irie & Schmidhuber 2021).
-// models/spiking/layers/fast_weights.py has the equations.
-
-// In each group, the key with the highest score wins. In a tie, the first does.
-static void choose_winners(FastWeights *head, const float *scores) {
-    for (int group = 0; group < NUM_KEY_GROUPS; group++) {
-        int best = group * KEYS_PER_GROUP;
-        float best_score = scores[best];
-        for (int key = best + 1; key < (group + 1) * KEYS_PER_GROUP; key++) {
-            best = scores[key] > best_score ? key : best;
-            best_score = scores[key] > best_score ? scores[key] : best_score;
-        }
-        head->winners[group] = best;
-    }
-}
-
-static void average_winners(const FastWeights *head, float *restrict mean) {
-    const float *rows[NUM_KEY_GROUPS];
-    for (int group = 0; group < NUM_KEY_GROUPS; group++) rows[group] = head->rows[head->winners[group]];
-    for (int i = 0; i < HEAD_WIDTH; i++) {
-        float sum = 0;
-        for (int group = 0; group < NUM_KEY_GROUPS; group++) sum += rows[group][i];
-        mean[i] = sum / NUM_KEY_GROUPS;
-    }
-}
-
-// Moves the rows of the previous step's winners toward the new values, and then recalls the rows of the new winners. A
-// key thus recalls what came after it the last time. The first step of a text has no previous winners.
-static void step_fast_weights(FastWeights *head, const float *inputs, bool has_winners, float *restrict recalled) {
-    if (has_winners) {
-        const float *values = inputs + NUM_KEYS;
-        float gate = inputs[NUM_KEYS + HEAD_WIDTH];
-        float strength = 1.0f / (1.0f + (1.0f + gate) * (1.0f + gate));  // between 0 and 1
-        float update[HEAD_WIDTH];
-        average_winners(head, update);  // what these keys recall so far
-        for (int i = 0; i < HEAD_WIDTH; i++) update[i] = (values[i] - update[i]) * strength;
-        for (int group = 0; group < NUM_KEY_GROUPS; group++) {
-            float *row = head->rows[head->winners[group]];
-            for (int i = 0; i < HEAD_WIDTH; i++) row[i] = row[i] * (63.0f / 64.0f) + update[i];  // Decay bounds it.
-        }
-    }
-    choose_winners(head, inputs);
-    average_winners(head, recalled);
-    for (int i = 0; i < HEAD_WIDTH; i++) recalled[i] *= 2.0f;
-}
-
-// ---------------------------------------------------------------------------------------------------------------------
 // The copy head raises the logits of the document's recent tokens. layers/copy_head.py has the equations.
 
 #define MAX_COPY_EXPONENT 30.0f  // Limiting both exponentials to this keeps their product finite.
@@ -659,6 +605,16 @@ static void apply_gate(float *restrict x, float *restrict gates, int size) {
     for (int i = 0; i < size; i++) x[i] /= 1.0f + gates[i];
 }
 
+// Moves each average toward its new value, by as much as its gate forgets. `inputs` has all values, and then all gates.
+static void step_memory(Memory *memory, const float *restrict inputs, int size) {
+    const float *gates = inputs + size;
+    float *restrict averages = memory->averages;
+    for (int i = 0; i < size; i++) {
+        float keep = sigmoid(gates[i] + memory->biases[i]);
+        averages[i] = inputs[i] + keep * (averages[i] - inputs[i]);
+    }
+}
+
 // Adds a block's output to the residual stream.
 static void step_block(sm_model *model, Block *block) {
     const Config *config = &model->config;
@@ -669,14 +625,12 @@ static void step_block(sm_model *model, Block *block) {
     multiply(model, &block->w_in, currents);
     if (config->gate) apply_gate(currents, currents + config->d_ff, config->d_ff);
     normalize(config, currents, config->d_ff);
-    if (config->fast_weight_heads > 0) {
+    if (config->d_memory > 0) {
         float *recalled = currents + config->d_ff;  // The gates were here, but are no longer needed.
-        bool has_winners = model->statistics.num_steps > 0;
         multiply(model, &block->w_memory, outputs);
-        for (int i = 0; i < config->fast_weight_heads; i++) {
-            step_fast_weights(&block->heads[i], outputs + i * HEAD_INPUTS, has_winners, recalled + i * HEAD_WIDTH);
-        }
-        normalize(config, recalled, config->fast_weight_heads * HEAD_WIDTH);
+        step_memory(&block->memory, outputs, config->d_memory);
+        memcpy(recalled, block->memory.averages, (size_t)config->d_memory * sizeof(float));
+        normalize(config, recalled, config->d_memory);
     }
     fire(model, &block->hidden);
 
@@ -1032,7 +986,7 @@ SM_API size_t sm_split_prompt(sm_model *model, const uint8_t *prompt, size_t siz
 // first tensor is an index with the config, the tokenizer, the shuffles and the offsets of all other tensors, in the
 // order in which the functions below take them. models/spiking/model/runtime_index.py writes it.
 
-enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 2 };  // The magic number reads "spik".
+enum { INDEX_MAGIC = 0x6B697073, INDEX_VERSION = 3 };  // The magic number reads "spik".
 
 // After the first error, the loader returns only NULL and zeros. So it is enough to check before using a pointer.
 typedef struct {
@@ -1128,7 +1082,7 @@ static void load_config(Loader *loader, Config *config) {
     config->max_event = take_setting(loader, 1, 127);
     config->gate = take_setting(loader, 0, 1);
     config->norm = take_setting(loader, 0, 1);
-    config->fast_weight_heads = take_setting(loader, 0, 64);
+    config->d_memory = take_setting(loader, 0, 1 << 14);
     config->copy_length = take_setting(loader, 0, 255);
 }
 
@@ -1199,9 +1153,6 @@ static Matrix load_matrix(Loader *loader, Format format, int num_inputs, int num
     return matrix;
 }
 
-// The fast weights' matrix and the output layer have at least 8 bits.
-static Format get_precise_format(const Config *config) { return config->format == FLOAT32 ? FLOAT32 : INT8; }
-
 static void load_neurons(Loader *loader, Neurons *neurons, int size, bool is_shuffled) {
     const float *leak_logits = take_floats(loader, size);
     neurons->size = size;
@@ -1230,20 +1181,17 @@ static void load_input(Loader *loader, Input *input, int width, bool is_shuffled
 
 static int get_w_in_outputs(const Config *config) { return config->gate ? 2 * config->d_ff : config->d_ff; }
 
-static int get_num_hidden(const Config *config) { return config->d_ff + config->fast_weight_heads * HEAD_WIDTH; }
-
-static int gcd(int a, int b) { return b == 0 ? a : gcd(b, a % b); }
+static int get_num_hidden(const Config *config) { return config->d_ff + config->d_memory; }
 
 static void load_block(Loader *loader, Block *block) {
     const Config *config = &loader->model->config;
     int width = config->d_model;
-    int num_heads = config->fast_weight_heads;
     load_input(loader, &block->input, width, true);
     block->w_in = load_matrix(loader, config->format, width, get_w_in_outputs(config), config->num_groups);
-    if (num_heads > 0) {
-        int num_groups = gcd(config->num_groups, num_heads);  // No head may straddle two groups.
-        block->w_memory = load_matrix(loader, get_precise_format(config), width, num_heads * HEAD_INPUTS, num_groups);
-        block->heads = allocate_state(loader, num_heads, sizeof(FastWeights));
+    if (config->d_memory > 0) {
+        block->w_memory = load_matrix(loader, config->format, width, 2 * config->d_memory, config->num_groups);
+        block->memory.biases = take_floats(loader, config->d_memory);
+        block->memory.averages = allocate_state(loader, config->d_memory, sizeof(float));
     }
     load_neurons(loader, &block->hidden, get_num_hidden(config), true);
     block->w_out = load_matrix(loader, config->format, get_num_hidden(config), width, config->num_groups);
@@ -1278,7 +1226,7 @@ static void allocate_scratch(Loader *loader, Scratch *scratch) {
     const Config *config = &loader->model->config;
     int max_neurons = max_int(config->d_model, get_num_hidden(config));
     int max_currents = max_int(max_neurons, get_w_in_outputs(config));
-    int max_outputs = max_int(config->d_model, config->fast_weight_heads * HEAD_INPUTS);
+    int max_outputs = max_int(config->d_model, 2 * config->d_memory);
     scratch->stream = allocate(loader, config->d_model, sizeof(float));
     scratch->currents = allocate(loader, max_currents, sizeof(float));
     scratch->outputs = allocate(loader, max_outputs, sizeof(float));
@@ -1297,7 +1245,8 @@ static void load_model(Loader *loader, sm_model *model) {
     model->blocks = allocate(loader, config->num_layers, sizeof(Block));
     for (int i = 0; i < config->num_layers && !loader->error; i++) load_block(loader, &model->blocks[i]);
     load_input(loader, &model->last_input, config->d_embedding, false);
-    model->w_logits = load_matrix(loader, get_precise_format(config), config->d_embedding, config->vocab_size, 1);
+    Format logits_format = config->format == INT4 ? INT8 : config->format;  // The output layer has at least 8 bits.
+    model->w_logits = load_matrix(loader, logits_format, config->d_embedding, config->vocab_size, 1);
     model->logits = allocate_state(loader, config->vocab_size, sizeof(float));
     if (config->copy_length > 0) load_copy_head(loader, &model->copy_head);
     allocate_scratch(loader, &model->scratch);

@@ -55,8 +55,9 @@ class Recipe:
 
     def change_width(self, d_model: float) -> Recipe:
         """Return a copy of about that width, with proportionally many hidden units."""
-        d_ff = self.model.d_ff * d_model / self.model.d_model
-        return self.change(d_model=_round_to_step(d_model), d_ff=_round_to_step(d_ff))
+        factor = d_model / self.model.d_model
+        widths = {key: size for key, size in self.model.to_dict().items() if key in ("d_model", "d_ff", "d_memory")}
+        return self.change(**{key: _round_to_step(size * factor) for key, size in widths.items()})
 
     def change_seq_len(self, seq_len: int) -> Recipe:
         """Return a copy with another sequence length. Its spans of sequences still fill the copy head's window."""
@@ -92,16 +93,15 @@ def _round_to_step(size: float) -> int:
 
 SPIKING = Recipe(
     family_class=SpikingFamily,
-    model=ModelConfig(vocab_size=2048, d_model=160, d_ff=320, num_layers=2, density=0.5, fast_weight_heads=2),
+    model=ModelConfig(vocab_size=2048, d_model=160, d_ff=320, d_memory=160, num_layers=2, density=0.5),
     train=TrainConfig(
         batch_size=12,
         seq_len=64,
         tbptt_sequences=16,
         learning_rate=0.0096,
-        lr_base_fan_in=100,
-        embedding_lr_mult=8.0,
-        depth_lr_exponent=1.0,
-        weight_decay=0.05,
+        lr_base_fan_in=50,
+        embedding_lr_mult=3.5,
+        weight_decay=0.1,
     ),
     cpu_s=RUNGS_S[0],
 )

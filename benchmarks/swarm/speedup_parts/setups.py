@@ -13,7 +13,7 @@ _LONG = {"model.vocab_size": 512, "train.inner_steps": 8, "train.batch_size": 4,
 SPIKING = Setup(
     name="spiking",
     text="books",
-    overrides=_LONG | {"model.d_model": 96, "model.d_ff": 256, "model.fast_weight_heads": 1},
+    overrides=_LONG | {"model.d_model": 96, "model.d_ff": 224, "model.d_memory": 96},
     rounds=240,
 )
 

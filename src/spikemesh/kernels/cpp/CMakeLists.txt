@@ -8,7 +8,7 @@ set(STRICT $<$<NOT:$<CONFIG:Debug>>:-O3> -ffp-contract=off -fno-math-errno -fno-
 set(PER_INSTRUCTION_SET
   merge/combine.cpp
   delta/accumulate.cpp delta/positions.cpp delta/quantize.cpp delta/select.cpp delta/sums.cpp
-  spiking/conv.cpp spiking/fast_weights.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
+  spiking/conv.cpp spiking/recurrence.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
   spiking/copy_head.cpp spiking/runtime.c)
 set_source_files_properties(spiking/conv.cpp spiking/lif_feature_major.cpp spiking/lif_time_major.cpp
   PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast")

@@ -7,7 +7,7 @@ namespace spikemesh {
 
 void bind_combine(nanobind::module_& m);
 void bind_conv(nanobind::module_& m);
-void bind_fast_weights(nanobind::module_& m);
+void bind_recurrence(nanobind::module_& m);
 void bind_lif(nanobind::module_& m);
 void bind_copy_head(nanobind::module_& m);
 void bind_delta(nanobind::module_& m);

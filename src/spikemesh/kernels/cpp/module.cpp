@@ -30,7 +30,7 @@ NB_MODULE(_native, m) {
     m.def("use_instruction_set", &spikemesh::use_instruction_set, spikemesh::nb::arg("name"));
     spikemesh::bind_combine(m);
     spikemesh::bind_conv(m);
-    spikemesh::bind_fast_weights(m);
+    spikemesh::bind_recurrence(m);
     spikemesh::bind_lif(m);
     spikemesh::bind_copy_head(m);
     spikemesh::bind_delta(m);

@@ -113,7 +113,7 @@ def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
         d_model=256,
         d_ff=512,
         num_layers=1,
-        fast_weight_heads=min(config.fast_weight_heads, 2),
+        d_memory=128 if config.d_memory else 0,
         conv_size=config.conv_size,
         density=config.density,
         max_event=config.max_event,

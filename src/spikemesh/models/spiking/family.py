@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from spikemesh.models.spiking.model.weights import Floats
 
 MIN_SPIKE_RATE = 0.01
-"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn. New blocks start at 0.2."""
+"""Warn if a smaller fraction of the neurons fires, because silent neurons do not learn."""
+THRESHOLD_LR_MULT = 0.1
+"""At the full learning rate, thresholds rise until few neurons fire, and the loss ends higher."""
 
 
 class SpikingFamily(Family):
@@ -66,6 +68,8 @@ class SpikingFamily(Family):
         """Only matrices decay and allow Muon. The output head is one."""
         if tensor.name == EMBEDDING:
             return ParamGroup(train.embedding_lr_mult, 0.0)
+        if tensor.name.endswith(".threshold"):
+            return ParamGroup(THRESHOLD_LR_MULT, 0.0)
         matrix = self.config.layout.matrices.get(tensor.name)
         if matrix is None:
             return ParamGroup(1.0, 0.0)
@@ -113,7 +117,7 @@ class SpikingFamily(Family):
             d_model=64,
             d_ff=128,
             num_layers=min(config.num_layers, 2),
-            fast_weight_heads=min(config.fast_weight_heads, 2),
+            d_memory=64 if config.d_memory else 0,
             embedding_divisor=min(config.embedding_divisor, 2),
         )
         return type(self)(small)

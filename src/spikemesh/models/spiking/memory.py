@@ -12,7 +12,6 @@ mapped.
 
 from __future__ import annotations
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, HEAD_STATE_SIZE, NUM_KEYS
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.family import LOSS_BYTES_PER_LOGIT
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
@@ -58,7 +57,7 @@ def _count_sequence_state_bytes(config: ModelConfig) -> int:
     """Return the size of the `ModelState` of one sequence."""
     num_floats = sum(config.layout.populations.values())
     num_floats += (config.conv_size - 1) * (config.num_layers * config.d_model + config.d_embedding)
-    num_floats += config.num_layers * config.fast_weight_heads * HEAD_STATE_SIZE
+    num_floats += config.num_layers * config.d_memory
     return 4 * num_floats + 8 * config.history_length
 
 
@@ -82,9 +81,8 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     stream = (4 + value_bytes) * config.d_model  # both of its parts
     currents = value_bytes * (2 if config.gate else 1) * config.d_ff
     input_neurons = stream + value_bytes * config.d_model  # the summed stream, the potentials and the events
-    # A fast-weight head saves its inputs, its output, the float32 update of its rows, and a flag for each key.
-    head_record = value_bytes * (HEAD_INPUTS + HEAD_DIM) + 4 * HEAD_DIM + NUM_KEYS
-    block = input_neurons + currents + 2 * value_bytes * config.num_hidden + config.fast_weight_heads * head_record
+    recurrence = 3 * value_bytes * config.d_memory  # its values, gates and outputs
+    block = input_neurons + currents + 2 * value_bytes * config.num_hidden + recurrence
     saved = config.num_layers * (stream if checkpointing else block)
 
     # The peak comes while the backward pass is in the output layer or in the last block.
@@ -92,7 +90,6 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     copy_head = (4 + value_bytes) * config.vocab_size if config.copy_length else 0  # the votes and the head's logits
     in_head = head_neurons + copy_head + LOSS_BYTES_PER_LOGIT * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
-    in_block += config.fast_weight_heads * 8 * (HEAD_DIM + NUM_KEYS)  # two gradients per value, and two per flag
     return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
 
 
@@ -122,13 +119,13 @@ def _count_saved_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int) -> i
     """Return the bytes per token that one block saves for the backward pass."""
     num_bytes = (4 + value_bytes) * (config.d_model + config.num_hidden)  # the neurons' potentials and events
     num_bytes += 8 * config.d_model  # the normalized stream, and the convolution's copy of it
-    num_bytes += (4 if on_cpu else value_bytes) * HEAD_INPUTS * config.fast_weight_heads
+    num_bytes += 16 * config.d_memory
     if not on_cpu:  # The gate and the norm are recomputed from the output of `w_in`.
         return num_bytes + (2 if config.gate else 1) * value_bytes * config.d_ff
     if config.gate:
         num_bytes += 3 * value_bytes * config.d_ff  # both factors, and the input of the SiLU
     # The CPU's neurons save their currents instead of their potentials. The norm shares them, unless they are a copy.
-    if config.norm and (config.fast_weight_heads or value_bytes != 4):
+    if config.norm and (config.d_memory or value_bytes != 4):
         num_bytes += value_bytes * config.num_hidden
     return num_bytes
 

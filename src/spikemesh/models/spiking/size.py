@@ -1,8 +1,7 @@
 """Count the operations, the file sizes and the C runtime's memory of a spiking model, from its config alone.
 
 A *synapse* is a trainable weight of a matrix, an *event* is what a neuron sends when it fires, and a *population* is a
-layer of neurons. The *fast weights* are a block's associative memory, and the *copy head* raises the logits of
-recent tokens.
+layer of neurons. The *copy head* raises the logits of recent tokens.
 """
 
 from __future__ import annotations
@@ -13,18 +12,11 @@ from typing import NamedTuple, get_args
 
 import msgspec
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS, NUM_KEY_GROUPS, NUM_KEYS
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.quantization import WeightFormat
 from spikemesh.models.spiking.model.runtime_index import get_file_shapes
 
-OPERATIONS_PER_HEAD = NUM_KEYS + (3 * NUM_KEY_GROUPS + 3) * HEAD_DIM
-"""The operations of one fast-weight head per token.
-
-The head compares its key scores to select `NUM_KEY_GROUPS` rows. It reads those rows, and both reads and writes the
-rows of the previous token. It also computes the error, scales the error, and scales the output.
-"""
 INFERENCE_PROCESS_BYTES = 50_000_000
 """The memory of `spikemesh generate` with no model loaded."""
 SESSION_BASE_BYTES = 1500
@@ -85,8 +77,8 @@ class Operations(NamedTuple):
     """Two per gated neuron: the SiLU and the product."""
     residuals: float
     """One per block and channel of the residual stream, and the additions that fold it for a narrow output layer."""
-    fast_weights: float
-    """`OPERATIONS_PER_HEAD` for each head."""
+    recurrences: float
+    """Four per channel: the bias and the sigmoid of its gate, a subtraction and a multiply-add."""
     copy_head: float
     """At most: two to cast each vote of a full window, and six to raise a logit for each."""
 
@@ -101,7 +93,8 @@ def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = No
     """
     layout = config.layout
     if rates is None:
-        rates = dict.fromkeys(layout.populations, config.block_rate) | {"head.input": config.head_rate}
+        hidden_rate = (config.ff_rate_init * config.d_ff + config.rate_init * config.d_memory) / config.num_hidden
+        rates = {name: hidden_rate if name.endswith(".hidden") else config.rate_init for name in layout.populations}
     events = {name: rates[name] * size for name, size in layout.populations.items()}
     operations_per_event = 1 if config.max_event == 1 else 3
     num_neurons = sum(layout.populations.values())
@@ -112,7 +105,7 @@ def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = No
         convolutions=_count_taps(config),
         gates=2 * config.num_layers * config.d_ff if config.gate else 0,
         residuals=config.num_layers * config.d_model + (config.d_model - config.d_embedding),
-        fast_weights=config.num_layers * config.fast_weight_heads * OPERATIONS_PER_HEAD,
+        recurrences=4 * config.num_layers * config.d_memory,
         copy_head=2 * COPY_WINDOW + 6 * min(COPY_WINDOW, config.vocab_size) if config.copy_length else 0,
     )
 
@@ -131,16 +124,16 @@ def estimate_session_bytes(config: ModelConfig) -> int:
     """Estimate the writable memory with which the C runtime reads one text. It does not depend on the weight format."""
     neuron_bytes = 9 * sum(config.layout.populations.values())  # a leak (4), a potential (4) and an event (1)
     conv_bytes = 8 * _count_taps(config)  # the taps and their inputs
-    fast_weight_bytes = 4 * config.num_layers * config.fast_weight_heads * (NUM_KEYS * HEAD_DIM + NUM_KEY_GROUPS)
+    recurrence_bytes = 4 * config.num_layers * config.d_memory
     token_bytes = 13 * config.vocab_size  # a logit (4), a candidate for sampling (8) and where it is valid UTF-8 (1)
     # The copy head has the votes of each token, and two IDs, three floats and a match length for each age.
     copy_head_bytes = 4 * config.vocab_size + 17 * COPY_WINDOW if config.copy_length else 0
     max_neurons = max(config.d_model, config.num_hidden)
     num_currents = max(max_neurons, 2 * config.d_ff if config.gate else 0)
-    num_outputs = max(config.d_model, HEAD_INPUTS * config.fast_weight_heads)
+    num_outputs = max(config.d_model, 2 * config.d_memory)
     # The stream, the currents and the outputs are float32. Shuffling and listing the events takes 7 bytes per neuron.
     scratch_bytes = 4 * (config.d_model + num_currents + num_outputs) + 7 * max_neurons
-    layer_bytes = neuron_bytes + conv_bytes + fast_weight_bytes
+    layer_bytes = neuron_bytes + conv_bytes + recurrence_bytes
     return SESSION_BASE_BYTES + layer_bytes + token_bytes + copy_head_bytes + scratch_bytes
 
 

@@ -9,10 +9,6 @@
 
 #include "../isa.hpp"
 
-#if defined(__ARM_NEON)
-#include <arm_neon.h>
-#endif
-
 namespace spikemesh::ISA {
 
 constexpr int kVecSize = kRegisterBytes / 4;
@@ -100,35 +96,6 @@ INLINE float reduce_sum(Floats x) {
     for (int half = kVecSize / 2; half > 0; half /= 2)
         for (int l = 0; l < half; ++l) lanes[l] += lanes[l + half];
     return lanes[0];
-}
-
-typedef float Floats4 __attribute__((vector_size(16)));
-
-// Returns the horizontal sum of each of four vectors.
-INLINE Floats4 reduce_sum4(const Floats* x) {
-#if defined(__AVX512F__) || defined(__AVX2__)
-    __m256 halves[4];
-#if defined(__AVX512F__)
-    for (int i = 0; i < 4; ++i)
-        halves[i] = _mm256_add_ps(_mm512_castps512_ps256((__m512)x[i]), _mm512_extractf32x8_ps((__m512)x[i], 1));
-#else
-    for (int i = 0; i < 4; ++i) halves[i] = (__m256)x[i];
-#endif
-    const __m256 pairs = _mm256_hadd_ps(_mm256_hadd_ps(halves[0], halves[1]), _mm256_hadd_ps(halves[2], halves[3]));
-    return (Floats4)_mm_add_ps(_mm256_castps256_ps128(pairs), _mm256_extractf128_ps(pairs, 1));
-#elif defined(__SSE2__)
-    __m128 a = (__m128)x[0];
-    __m128 b = (__m128)x[1];
-    __m128 c = (__m128)x[2];
-    __m128 d = (__m128)x[3];
-    _MM_TRANSPOSE4_PS(a, b, c, d);
-    return (Floats4)_mm_add_ps(_mm_add_ps(a, b), _mm_add_ps(c, d));
-#elif defined(__aarch64__)
-    return (Floats4)vpaddq_f32(vpaddq_f32((float32x4_t)x[0], (float32x4_t)x[1]),
-                               vpaddq_f32((float32x4_t)x[2], (float32x4_t)x[3]));
-#else
-    return Floats4{reduce_sum(x[0]), reduce_sum(x[1]), reduce_sum(x[2]), reduce_sum(x[3])};
-#endif
 }
 
 }  // namespace spikemesh::ISA

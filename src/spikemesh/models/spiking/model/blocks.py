@@ -4,10 +4,10 @@ A block adds to the residual stream u:
 
     a    = LIF(conv(norm(u)))
     x, g = W_in a
-    h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
+    h    = LIF([norm(x * silu(g)), norm(recurrence(W_memory a))])
     u    = u + W_out h
 
-LIF is a *population* (layer) of leaky integrate-and-fire neurons, and the optional fast weights are an associative
+LIF is a *population* (layer) of leaky integrate-and-fire neurons, and the optional gated recurrence is the block's
 memory. The matrices are block-diagonal, so a *shuffle* (a fixed permutation) before each lets their groups mix.
 
 Each layer's `forward` takes the state before the first token, and returns the state after the last one. The
@@ -28,7 +28,6 @@ from torch import Tensor, nn
 from spikemesh.models.spiking.layers import LIF, BlockSparseLinear, Shuffle
 from spikemesh.models.spiking.layers.compiled import has_kernels
 from spikemesh.models.spiking.layers.conv import CausalConv
-from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
 from spikemesh.models.spiking.layers.memory_format import (
     concat_features,
@@ -37,6 +36,7 @@ from spikemesh.models.spiking.layers.memory_format import (
     to_time_major,
 )
 from spikemesh.models.spiking.layers.norm import rms_norm
+from spikemesh.models.spiking.layers.recurrence import GatedRecurrence
 from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.layout import Matrix
 
@@ -77,7 +77,9 @@ class Block(nn.Module):
         self.input = _make_neurons(config, config.d_model)
         self.input_shuffle = Shuffle(config.d_model, seed=config.shuffle_seed, name=f"{name}.input")
         self.w_in = _make_linear(matrices[f"{name}.w_in.weight"])
-        self.w_memory = _make_linear(matrices[f"{name}.w_memory.weight"]) if config.fast_weight_heads else None
+        if config.d_memory:
+            self.w_memory = _make_linear(matrices[f"{name}.w_memory.weight"])
+            self.memory = GatedRecurrence(config.d_memory)
         self.hidden = _make_neurons(config, config.num_hidden)
         self.hidden_shuffle = Shuffle(config.num_hidden, seed=config.shuffle_seed, name=f"{name}.hidden")
         self.w_out = _make_linear(matrices[f"{name}.w_out.weight"])
@@ -88,8 +90,8 @@ class Block(nn.Module):
             "input": self.input.initial_state(batch_size),
             "hidden": self.hidden.initial_state(batch_size),
         }
-        if self.w_memory is not None:
-            state["memory"] = initial_state(self.w_memory.weight, batch_size, self.config.fast_weight_heads)
+        if self.config.d_memory:
+            state["memory"] = self.memory.initial_state(batch_size)
         return state
 
     def forward(self, u: Tensor, state: LayerState) -> tuple[Tensor, LayerState]:
@@ -102,8 +104,8 @@ class Block(nn.Module):
         x = self.w_in(a)
         # A GPU has little memory and fast arithmetic, so its backward pass computes the gate again.
         x = self._gate_and_norm(x) if has_kernels(u) else call_with_recomputation(self._gate_and_norm, x)
-        if self.w_memory is not None:
-            recalled, state["memory"] = fast_weights(self.w_memory(a), state["memory"])
+        if self.config.d_memory:
+            recalled, state["memory"] = self.memory(self.w_memory(a), state["memory"])
             x = concat_features(x, _norm(self.config, recalled))
         h, state["hidden"] = self.hidden(x, state["hidden"])
 

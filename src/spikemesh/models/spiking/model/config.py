@@ -6,7 +6,7 @@ With u as the residual stream, the model computes for each token:
     each block:
         a    = LIF(conv(norm(u)))
         x, g = W_in a
-        h    = LIF([norm(x * silu(g)), norm(fast_weights(W_memory a))])
+        h    = LIF([norm(x * silu(g)), norm(recurrence(W_memory a))])
         u    = u + W_out h
     logits = copy_head(W_head LIF(conv(norm(fold(u)))))
 
@@ -16,25 +16,24 @@ the real-valued stream passes through neurons first. This is the membrane shortc
 gate is that of SwiGLU (Shazeer 2020).
 
 A block's matrices are block-sparse: a fixed permutation of the inputs (the *shuffle*), and then a block-diagonal matrix
-with 1 / `density` groups. The *fast weights* are an associative memory that every token updates. The *copy head* raises
-the logits of the document's recent tokens, above all of those that followed an earlier occurrence of the latest ones.
+with 1 / `density` groups. The gated `recurrence` is a block's *memory*: a moving average per channel, with a learned
+forget gate. The *copy head* raises the logits of the document's recent tokens, above all of those that followed an
+earlier occurrence of the latest ones.
 
 The embedding and the output layer grow with the vocabulary, so they may be narrower than the stream. `fold` then cuts
 the stream into parts of their width, and adds these up.
 
-The gate, the norms, the fast weights and the copy head can be turned off. With `max_event = 1`, that leaves a network
-of binary LIF neurons.
+The gate, the norms, the memory and the copy head can be turned off. With `max_event = 1`, that leaves a network of
+binary LIF neurons.
 """
 
 from __future__ import annotations
 
-import math
 from functools import cached_property
 from typing import Annotated
 
 from msgspec import Meta
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_DIM, HEAD_INPUTS
 from spikemesh.kernels.spiking.lif import MAX_EVENT
 from spikemesh.lm.family import FamilyConfig
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
@@ -44,7 +43,7 @@ MAX_PARAMETERS = 1 << 31
 """The most trainable parameters that a model may have."""
 MAX_COPY_LENGTH = 255
 DENSITIES = 1, 0.5, 0.25, 0.125, 0.0625, 0.03125
-"""The supported densities. The number of groups must divide the 32 neurons of a fast-weight head."""
+"""The supported densities."""
 
 
 class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
@@ -58,9 +57,10 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
     embedding_divisor: Annotated[
         int, Meta(ge=1, le=64, description="The embedding and the output layer are d_model / this value wide.")
     ] = 1
-    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Hidden neurons per block, besides the fast weights.")] = (
-        1024
-    )
+    d_ff: Annotated[int, Meta(ge=1, le=1 << 16, description="Feed-forward hidden neurons per block.")] = 1024
+    d_memory: Annotated[
+        int, Meta(ge=0, le=1 << 14, description="Channels of each block's gated recurrence. Each drives a neuron.")
+    ] = 0
     num_layers: Annotated[int, Meta(ge=1, le=512, description="Number of blocks.")] = 1
     conv_size: Annotated[int, Meta(ge=1, le=32, description="Recent tokens that each convolution mixes.")] = 4
     density: Annotated[
@@ -73,16 +73,19 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
     ] = 15
     gate: Annotated[bool, Meta(description="Multiply the hidden neurons' currents by a learned gate.")] = True
     norm: Annotated[bool, Meta(description="Normalize the currents of every population.")] = True
-    block_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial firing rate in the blocks.")] = 0.2
-    head_rate: Annotated[float, Meta(ge=1e-3, le=0.9, description="Initial firing rate in the output layer.")] = 0.4
+    rate_init: Annotated[
+        float, Meta(ge=1e-3, le=0.9, description="Initial firing rate of neurons that read the stream or a memory.")
+    ] = 0.5
+    ff_rate_init: Annotated[
+        float, Meta(ge=1e-3, le=0.9, description="Initial firing rate of the feed-forward hidden neurons.")
+    ] = 0.2
     beta_init: Annotated[
         float, Meta(ge=1e-3, le=0.999, description="Initial fraction of the membrane potential retained per token.")
-    ] = 0.15
+    ] = 0.02
     surrogate_slope: Annotated[
         float, Meta(ge=1e-3, le=1e3, description="Sharpness of the surrogate gradient of a spike. Larger is narrower.")
     ] = 2.0
 
-    fast_weight_heads: Annotated[int, Meta(ge=0, le=64, description="Heads of associative memory per block.")] = 0
     copy_length: Annotated[
         int,
         Meta(
@@ -108,10 +111,10 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
     def _check_density(self) -> None:
         if self.density not in DENSITIES:
             raise ValueError(f"density must be one of {', '.join(map(str, DENSITIES))}; got {self.density}")
-        if self.d_model % self.num_groups or self.d_ff % self.num_groups:
+        if any(size % self.num_groups for size in (self.d_model, self.d_ff, self.d_memory)):
             raise ValueError(
-                f"at density {self.density}, d_model and d_ff must be multiples of {self.num_groups}, "
-                f"got {self.d_model} and {self.d_ff}"
+                f"at density {self.density}, d_model, d_ff and d_memory must be multiples of {self.num_groups}, "
+                f"got {self.d_model}, {self.d_ff} and {self.d_memory}"
             )
 
     def _check_sizes(self) -> None:
@@ -139,8 +142,8 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
 
     @property
     def num_hidden(self) -> int:
-        """The size of a block's hidden population, including the neurons that the fast weights drive."""
-        return self.d_ff + HEAD_DIM * self.fast_weight_heads
+        """The size of a block's hidden population, including the neurons that its memory drives."""
+        return self.d_ff + self.d_memory
 
     @property
     def history_length(self) -> int:
@@ -164,6 +167,8 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
         shapes |= {f"{name}.leak_logit": (size,) for name, size in populations.items()}
         shapes |= {f"{name}.threshold": (size,) for name, size in populations.items()}
         shapes |= {name: (matrix.num_outputs, matrix.num_inputs) for name, matrix in matrices.items()}
+        if self.d_memory:
+            shapes |= {f"{block}.memory.bias": (self.d_memory,) for block in blocks}
         if self.copy_length:
             shapes["copy_head.match_logit"] = (self.copy_length + 1,)
             shapes |= dict.fromkeys(("copy_head.decay_logit", "copy_head.gain", "copy_head.damping"), (1,))
@@ -184,14 +189,13 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
                 num_outputs=2 * self.d_ff if self.gate else self.d_ff,
                 num_groups=self.num_groups,
             )
-            if self.fast_weight_heads:
+            if self.d_memory:
                 matrices[f"{block}.w_memory.weight"] = Matrix(
                     role=Role.MEMORY,
                     source=f"{block}.input",
                     num_inputs=self.d_model,
-                    num_outputs=HEAD_INPUTS * self.fast_weight_heads,
-                    # The keys of one fast-weight head compete, so a head must not straddle two groups.
-                    num_groups=math.gcd(self.num_groups, self.fast_weight_heads),
+                    num_outputs=2 * self.d_memory,
+                    num_groups=self.num_groups,
                 )
             matrices[f"{block}.w_out.weight"] = Matrix(
                 role=Role.OUT,

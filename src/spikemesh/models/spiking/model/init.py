@@ -27,7 +27,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS
 from spikemesh.models.spiking.layers import LIF, BlockSparseLinear, StdpWindow
 from spikemesh.models.spiking.layers.conv import CausalConv
 from spikemesh.models.spiking.layers.copy_head import CopyHead
@@ -38,17 +37,18 @@ from spikemesh.models.spiking.model.weights import Floats, ModelWeights
 
 Tokens = npt.NDArray[np.int64]
 
-TAP_STD = 0.5
+FIRST_DELAYS = 0, 1, 0, 2, 0, 1, 0, 3
+"""How many tokens the first block's channels look back at first. All later convolutions start on the current token."""
+FIRST_TAP_STD = 0.2
+TAP_STD = 0.1
 """Initial standard deviation of a convolution's taps, relative to the one main tap of each channel."""
-STREAM_STD = 0.5
+EMBEDDING_STD = 0.3
+STREAM_STD = 0.15
 """Initial standard deviation of what all blocks together add to the residual stream."""
 LOGIT_STD = 0.1
 """Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
-WRITE_GATE_SCALE = 2.0**-10
-"""Shrinks the weights that compute the write gate of the fast weights, so that all writes start at half strength.
-
-The weights cannot be exactly 0, because merging reads a zero as a missing synapse.
-"""
+MEMORY_BIAS_RANGE = -1.0, 4.0
+"""With these biases of their forget gates, the channels of a memory average over about 1 to 50 tokens."""
 MAX_OFFSET = 1.0
 """The largest change of a neuron's mean weight by STDP balancing, in standard deviations of the weights."""
 BISECTION_STEPS = 12
@@ -95,7 +95,7 @@ def iter_initial_tensors(
     for index in range(config.num_layers):
         with torch.device("cpu"):
             block = Block(config, index)
-        u = initializer.init_block(block, u)
+        u = initializer.init_block(block, u, is_first=index == 0)
         yield from _iter_tensors(f"blocks.{index}", block)
     initializer.init_head(head, u)
     yield from _iter_tensors("head", head)
@@ -120,36 +120,42 @@ class _Initializer:
     @torch.no_grad()
     def init_embedding(self, embedding: Embedding, tokens: Tokens) -> Tensor:
         """Fill in the embedding, and return the residual stream of `tokens`."""
-        self._fill_normal(embedding.weight, 1.0)
+        self._fill_normal(embedding.weight, EMBEDDING_STD)
         u: Tensor = embedding(torch.from_numpy(tokens.T.astype(np.int64)))
         return u
 
     @torch.no_grad()
-    def init_block(self, block: Block, u: Tensor) -> Tensor:
+    def init_block(self, block: Block, u: Tensor, *, is_first: bool) -> Tensor:
         """Fill in a block that reads the residual stream `u`, and return the stream after it."""
-        self._init_conv(block.conv)
-        _before_next_call(block.input, partial(calibrate_thresholds, rate=self.config.block_rate))
+        config = self.config
+        if is_first:
+            self._init_conv(block.conv, FIRST_DELAYS, FIRST_TAP_STD)
+        else:
+            self._init_conv(block.conv)
+        _before_next_call(block.input, partial(calibrate_thresholds, rate=config.rate_init))
         _before_next_call(block.w_in, self._init_w_in)
-        if block.w_memory is not None:
-            _before_next_call(block.w_memory, self._init_w_memory)
-        _before_next_call(block.hidden, partial(calibrate_thresholds, rate=self.config.block_rate))
-        _before_next_call(block.w_out, partial(self._init_matrix, std=STREAM_STD / math.sqrt(self.config.num_layers)))
+        if config.d_memory:
+            _before_next_call(block.w_memory, partial(self._init_matrix, std=1.0))
+            block.memory.bias.copy_(torch.from_numpy(self.rng.uniform(*MEMORY_BIAS_RANGE, config.d_memory)))
+        hidden_rates = u.new_tensor([config.ff_rate_init] * config.d_ff + [config.rate_init] * config.d_memory)
+        _before_next_call(block.hidden, partial(calibrate_thresholds, rate=hidden_rates))
+        _before_next_call(block.w_out, partial(self._init_matrix, std=STREAM_STD / math.sqrt(config.num_layers)))
         u, _ = block(u, block.initial_state(u.shape[1]))
         return u
 
     @torch.no_grad()
     def init_head(self, head: Head, u: Tensor) -> None:
         self._init_conv(head.conv)
-        _before_next_call(head.input, partial(calibrate_thresholds, rate=self.config.head_rate))
+        _before_next_call(head.input, partial(calibrate_thresholds, rate=self.config.rate_init))
         _before_next_call(head.w_out, partial(self._init_matrix, std=LOGIT_STD))
         head(u, head.initial_state(u.shape[1]))
 
-    def _init_conv(self, conv: CausalConv) -> None:
-        """Let channel c mostly see the token (c mod taps) steps ago, and keep the variance of independent tokens."""
+    def _init_conv(self, conv: CausalConv, delays: tuple[int, ...] = (0,), std: float = TAP_STD) -> None:
+        """Give each channel a main tap, cycling through `delays`, and keep the variance of independent tokens."""
         num_channels, num_taps = conv.weight.shape
-        channels = torch.arange(num_channels, device=conv.weight.device)
-        self._fill_normal(conv.weight, TAP_STD)
-        conv.weight[channels, channels % num_taps] = 1.0
+        main_taps = np.resize(delays, num_channels) % num_taps
+        self._fill_normal(conv.weight, std)
+        conv.weight.detach().numpy()[np.arange(num_channels), main_taps] = 1.0
         conv.weight.div_(conv.weight.norm(dim=1, keepdim=True))
 
     def _init_matrix(self, layer: BlockSparseLinear, events: Tensor, *, std: float) -> None:
@@ -162,11 +168,6 @@ class _Initializer:
         self._init_matrix(layer, events, std=1.0)
         if self.window is not None:
             balance_stdp(layer, events, self.window)
-
-    def _init_w_memory(self, layer: BlockSparseLinear, events: Tensor) -> None:
-        self._init_matrix(layer, events, std=1.0)
-        # The write gate is the last input of each head of the fast weights (the block's associative memory).
-        layer.weight[:, :, HEAD_INPUTS - 1 :: HEAD_INPUTS] *= WRITE_GATE_SCALE
 
     def _fill_normal(self, values: Tensor, std: float) -> None:
         self.rng.standard_normal(dtype=np.float32, out=values.detach().numpy())
@@ -184,7 +185,7 @@ def _before_next_call(module: nn.Module, calibrate: Callable[[Any, Tensor], None
 
 
 @torch.no_grad()
-def calibrate_thresholds(neurons: LIF, x: Tensor, *, rate: float) -> None:
+def calibrate_thresholds(neurons: LIF, x: Tensor, *, rate: float | Tensor) -> None:
     """Set each neuron's threshold so that it fires on a fraction `rate` of the currents `x` [L, B, N]."""
     mean = x.mean((0, 1))
     std = (x - mean).square_().mean((0, 1)).sqrt_()

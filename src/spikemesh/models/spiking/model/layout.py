@@ -34,7 +34,7 @@ class Role(Enum):
     IN = auto()
     """The currents and gates of a block's hidden neurons."""
     MEMORY = auto()
-    """The inputs of a block's fast weights, its associative memory."""
+    """The values and gates of a block's recurrence."""
     OUT = auto()
     """What a block adds to the residual stream."""
     HEAD = auto()

@@ -1,8 +1,8 @@
 """A spiking language model with one time step per token. `config.py` has the equations.
 
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
-construction. The state holds the membrane potentials, the latest inputs of the convolutions, the fast weights (an
-associative memory), and a window of recent tokens, whose logits the *copy head* raises.
+construction. The state holds the membrane potentials, the latest inputs of the convolutions, each block's gated
+recurrence, and a window of recent tokens, whose logits the *copy head* raises.
 
 Shapes: B batch, L tokens, V vocabulary.
 """

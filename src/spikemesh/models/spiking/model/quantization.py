@@ -2,8 +2,8 @@
 
 | tensor                                         | `int8` | `int4` | one scale per |
 |------------------------------------------------|--------|--------|---------------|
-| `w_in` and `w_out` of a block                  | 8 bits | 4 bits | output        |
-| `w_memory` and `head.w_out`                    | 8 bits | 8 bits | output        |
+| the matrices of a block                        | 8 bits | 4 bits | output        |
+| `head.w_out`                                   | 8 bits | 8 bits | output        |
 | the embedding [tokens, width]                  | 8 bits | 8 bits | row           |
 
 All other tensors are small and stay float32. The functions do not need torch. They take a block-sparse matrix in its
@@ -55,10 +55,8 @@ def get_weight_dtype(layout: ModelLayout, name: str, weight_format: WeightFormat
     matrix = layout.matrices.get(name)
     if matrix is None:
         return WeightDType.FLOAT
-    # These matrices are a small part of a large model, and their rounding errors directly reach the logits or
-    # the choice of which rows the fast weights (an associative memory) read and write.
-    is_sensitive = matrix.role in (Role.HEAD, Role.MEMORY)
-    return min(dtype, WeightDType.INT8) if is_sensitive else dtype
+    # The output layer is a small part of a large model, and its rounding errors directly reach the logits.
+    return min(dtype, WeightDType.INT8) if matrix.role is Role.HEAD else dtype
 
 
 def quantize_tensor(

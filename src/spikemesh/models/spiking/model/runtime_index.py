@@ -24,7 +24,7 @@ from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME
 INDEX_NAME = "_index"
 """Files list tensors by falling element size and then by name, so this name and the dtype int64 put it first."""
 MAGIC = int.from_bytes(b"spik", "little")
-VERSION = 2
+VERSION = 3
 
 
 def get_file_shapes(config: ModelConfig, weight_format: WeightFormat) -> StoredShapes:
@@ -84,7 +84,7 @@ def _build_header(config: ModelConfig, weight_format: WeightFormat) -> npt.NDArr
         config.max_event,
         config.gate,
         config.norm,
-        config.fast_weight_heads,
+        config.d_memory,
         config.copy_length,
         len(tokenizer.merges),
     ]
@@ -100,8 +100,8 @@ def _iter_entries(config: ModelConfig) -> Iterator[str | Matrix]:
         yield from (f"{block}.conv.weight", f"{block}.input.leak_logit", f"{block}.input.threshold")
         yield matrices[f"{block}.w_in.weight"]
         yield f"{block}.w_in.weight"
-        if config.fast_weight_heads:
-            yield f"{block}.w_memory.weight"
+        if config.d_memory:
+            yield from (f"{block}.w_memory.weight", f"{block}.memory.bias")
         yield from (f"{block}.hidden.leak_logit", f"{block}.hidden.threshold")
         yield matrices[f"{block}.w_out.weight"]
         yield f"{block}.w_out.weight"
