@@ -1,6 +1,6 @@
 """A naive reference for `SpikingLM`: the equations of `model/config.py`, token by token, with dense matrices.
 
-The fast weights and the copy head are reused, because they have references of their own.
+The copy head is reused, because it has a reference of its own.
 
 Shapes: B batch, L tokens, N neurons, V vocabulary.
 """
@@ -16,7 +16,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from spikemesh.models.spiking.layers.copy_head import CopyHead
-from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
 from spikemesh.models.spiking.layers.functional import arctan_surrogate
 from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.models.spiking.model.weights import Floats
@@ -52,7 +51,7 @@ class DenseModel:
         if self.config.gate:
             x = x[:, : self.config.d_ff] * F.silu(x[:, self.config.d_ff :])
         x = self._norm(x)
-        if self.config.fast_weight_heads:
+        if self.config.d_memory:
             recalled = self._recall(f"{name}.memory", self._multiply(f"{name}.w_memory", a))
             x = torch.cat([x, self._norm(recalled)], 1)
         h = self._lif(f"{name}.hidden", x)
@@ -83,10 +82,11 @@ class DenseModel:
         slope = arctan_surrogate(excess.detach(), self.config.surrogate_slope, max_event)
         return events + slope * (excess - excess.detach())
 
-    def _recall(self, name: str, x: Tensor) -> Tensor:
-        empty = initial_state(x, len(x), self.config.fast_weight_heads)
-        y, self._states[name] = fast_weights(x[None], self._states.get(name, empty))
-        return y[0]
+    def _recall(self, name: str, inputs: Tensor) -> Tensor:
+        x, gate = inputs.chunk(2, 1)
+        keep = torch.sigmoid(gate + self.weights[f"{name}.bias"])
+        self._states[name] = keep * self._states.get(name, 0) + (1 - keep) * x
+        return self._states[name]
 
     def _copy(self, logits: Tensor, tokens: Tensor) -> Tensor:
         head = CopyHead(self.config.copy_length)

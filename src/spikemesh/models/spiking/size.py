@@ -30,7 +30,7 @@ class SpikingSize(msgspec.Struct, frozen=True, kw_only=True):
     num_neurons: int
     num_synapses: int
     num_other_parameters: int
-    """Trainable parameters other than synapses: the embedding, convolutions, thresholds, leaks and the copy head."""
+    """The other trainable parameters: the embedding, convolutions, thresholds, leaks, biases and the copy head."""
     file_bytes: dict[str, int]
     """The size of a model file in each weight format: "float", "int8" and "int4"."""
     inference_bytes: dict[str, int]

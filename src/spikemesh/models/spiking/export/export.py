@@ -51,7 +51,7 @@ FILE_NAMES = frozenset(
 )
 CONFIG_FIELDS = (
     *("vocab_size", "d_model", "d_embedding", "d_ff", "num_layers", "num_groups", "conv_size"),
-    *("max_event", "gate", "norm", "fast_weight_heads", "copy_length"),
+    *("max_event", "gate", "norm", "d_memory", "copy_length"),
     "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse models that connect different neurons.
 )
 """The attributes of `ModelConfig` that go into `config.json`."""

@@ -7,7 +7,7 @@ and returns its output and the new state.
 A neuron's input is its *current*, and what it sends when it fires is an *event*: an integer up to `max_event`, times
 a fixed unit. The constants below must equal those with which spikemesh has trained the model.
 
-Shapes: B batch, L tokens, D model width, N neurons, H fast-weight heads, G groups, W copy window, V vocabulary.
+Shapes: B batch, L tokens, D model width, N neurons, M memory channels, G groups, W copy window, V vocabulary.
 """
 
 # This file is copied into every export. It may import only torch and transformers.
@@ -28,10 +28,6 @@ State = dict[str, Tensor]
 """What one layer carries from token to token. The first axis of each tensor is the batch."""
 
 NORM_EPSILON = 1e-6
-NUM_KEY_GROUPS = 8
-NUM_KEYS = 64
-HEAD_DIM = 32
-ROW_DECAY = 63 / 64
 COPY_WINDOW = 1024
 MAX_COPY_EXPONENT = 30.0
 END_OF_TEXT = 256
@@ -48,7 +44,9 @@ class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
     d_embedding: int
     """The width of the embedding and of the output layer. It divides `d_model`."""
     d_ff: int
-    """Hidden neurons per block, without those of the fast weights."""
+    """Hidden neurons per block, without those that the memory drives."""
+    d_memory: int
+    """The channels of a block's gated recurrence, or 0 without one."""
     num_layers: int
     num_groups: int
     """The number of groups of a block-sparse matrix."""
@@ -57,7 +55,6 @@ class SpikemeshConfig(PretrainedConfig):  # type: ignore[no-untyped-call]
     """The largest event that a neuron sends. 1 gives binary spikes."""
     gate: bool
     norm: bool
-    fast_weight_heads: int
     copy_length: int
     """The longest match that the copy head tells apart, or 0 without a copy head."""
 
@@ -109,23 +106,19 @@ def norm(config: SpikemeshConfig, x: Tensor) -> Tensor:
     return x * torch.rsqrt(x.square().mean(1, keepdim=True) + NORM_EPSILON) if config.norm else x
 
 
-def fast_weights(x: Tensor, rows: Tensor, previous: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Update and read an associative memory with the delta rule (Schlag et al. 2021), for the inputs `x` [B, H * 97].
+class GatedRecurrence(nn.Module):
+    """A block's memory: a moving average per channel, whose forget gate depends on the token (Feng et al. 2024)."""
 
-    A head's 97 inputs are scores for its 64 keys, a value of 32 numbers, and a gate that sets the strength of a write.
-    In each of 8 groups of keys, the highest score wins. `rows` [B, H, 64, 32] holds one row per key, and `previous`
-    [B, H, 64, 1] flags the previous token's winners. Their rows move toward this token's value, and then the rows of
-    this token's winners are read.
+    def __init__(self, num_channels: int) -> None:
+        super().__init__()
+        self.bias = nn.Parameter(torch.zeros(num_channels))
 
-    Returns:
-        The output [B, H * 32], the new rows, and this token's winners.
-    """
-    scores, value, gate = x.reshape(*rows.shape[:2], -1).split_with_sizes([NUM_KEYS, HEAD_DIM, 1], 2)
-    groups = scores.reshape(*rows.shape[:2], NUM_KEY_GROUPS, -1)
-    winners = F.one_hot(groups.argmax(3), groups.shape[3]).view_as(previous).to(rows.dtype)
-    update = (value - (previous * rows).sum(2) / NUM_KEY_GROUPS) / (1 + (1 + gate).square())
-    rows = torch.where(previous > 0, ROW_DECAY * rows + update[:, :, None], rows)
-    return (winners * rows).sum(2).flatten(1) * (2 / NUM_KEY_GROUPS), rows, winners
+    def forward(self, inputs: Tensor, averages: Tensor) -> tuple[Tensor, Tensor]:
+        """Update the `averages` [B, M], which are also the output. `inputs` [B, 2 * M] are values, and then gates."""
+        x, gate = inputs.chunk(2, 1)
+        keep = torch.sigmoid(gate + self.bias)
+        averages = keep * averages + (1 - keep) * x
+        return averages, averages
 
 
 class Block(nn.Module):
@@ -136,8 +129,7 @@ class Block(nn.Module):
 
     def __init__(self, config: SpikemeshConfig) -> None:
         super().__init__()
-        heads = config.fast_weight_heads
-        num_hidden = config.d_ff + HEAD_DIM * heads
+        num_hidden = config.d_ff + config.d_memory
         self.config = config
         self.conv = CausalConv(config.d_model, config.conv_size)
         self.input = LIF(config.d_model, config.max_event)
@@ -148,10 +140,10 @@ class Block(nn.Module):
         self.register_buffer("input_shuffle", torch.arange(config.d_model))
         self.register_buffer("hidden_shuffle", torch.arange(num_hidden))
         self.state_shapes = {"conv": [*self.conv.weight.shape], "input": [config.d_model], "hidden": [num_hidden]}
-        if heads:
-            num_outputs = heads * (NUM_KEYS + HEAD_DIM + 1)
-            self.w_memory = BlockLinear(config.d_model, num_outputs, math.gcd(config.num_groups, heads))
-            self.state_shapes |= {"rows": [heads, NUM_KEYS, HEAD_DIM], "winners": [heads, NUM_KEYS, 1]}
+        if config.d_memory:
+            self.w_memory = BlockLinear(config.d_model, 2 * config.d_memory, config.num_groups)
+            self.memory = GatedRecurrence(config.d_memory)
+            self.state_shapes["memory"] = [config.d_memory]
 
     def forward(self, u: Tensor, state: State) -> tuple[Tensor, State]:
         """Add this block's output to the residual stream `u` [B, D]."""
@@ -165,8 +157,8 @@ class Block(nn.Module):
             x, gate = x.chunk(2, 1)
             x = x * F.silu(gate)
         x = norm(self.config, x)
-        if self.config.fast_weight_heads:
-            recalled, state["rows"], state["winners"] = fast_weights(self.w_memory(a), state["rows"], state["winners"])
+        if self.config.d_memory:
+            recalled, state["memory"] = self.memory(self.w_memory(a), state["memory"])
             x = torch.cat([x, norm(self.config, recalled)], 1)
         h, state["hidden"] = self.hidden(x, state["hidden"])
 
