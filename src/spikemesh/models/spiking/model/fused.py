@@ -22,9 +22,9 @@ from torch import Tensor
 from spikemesh.models.spiking.layers import LIF
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
 from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
-from spikemesh.models.spiking.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.models.spiking.layers.fused.neurons import Neurons, read_currents, read_stream
 from spikemesh.models.spiking.layers.fused.products import Weight, cast_weight, project
+from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.model.blocks import Block, Head, LayerState
 from spikemesh.models.spiking.model.module import ModelState, SpikingLM
 
@@ -107,9 +107,8 @@ class _FusedBlock:
     def __init__(self, block: Block, dtype: torch.dtype) -> None:
         self._block = block
         self._input_weights: list[Weight] = [cast_weight(block.w_in.weight, dtype)]
-        if block.w_memory is not None:
-            # All micro-batches share this padded weight. Its graph saves no tensors, so `backward` can run repeatedly.
-            self._input_weights.append(cast_weight(pad_heads(block.w_memory.weight), dtype, is_token_major=True))
+        if block.config.d_memory:
+            self._input_weights.append(cast_weight(block.w_memory.weight, dtype))
         self._w_out = cast_weight(block.w_out.weight, dtype)
 
     def __call__(self, u: Tensor, branch: Tensor, state: LayerState) -> tuple[_Stream, LayerState]:
@@ -119,15 +118,15 @@ class _FusedBlock:
         u, a = _read_stream(block, _Stream(u, branch), destination, state)
 
         currents = list(project(a, *self._input_weights))
-        if block.w_memory is not None:
-            currents[1], state["memory"] = fused_fast_weights(currents[1], state["memory"])
+        if block.config.d_memory:
+            currents[1], state["memory"] = fused_recurrence(currents[1], block.memory.bias, state["memory"])
         h, state["hidden"] = self._run_hidden(currents, state["hidden"])
 
         (branch,) = project(h, self._w_out)
         return _Stream(u, branch), state
 
     def _run_hidden(self, currents: list[Tensor], v: Tensor) -> tuple[Tensor, Tensor]:
-        """Run the neurons that `w_in` drives, and then those of the fast weights. Each part has its own norm."""
+        """Run the neurons that `w_in` drives, and then those of the recurrence. Each part has its own norm."""
         block = self._block
         config = block.config
         _, destination = block.hidden_shuffle.get_indices(v.device)

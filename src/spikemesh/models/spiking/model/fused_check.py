@@ -22,20 +22,19 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from spikemesh.errors import ModelMismatch
-from spikemesh.kernels.spiking.fast_weights import HEAD_INPUTS, NUM_KEYS
 from spikemesh.lm.family import Family
 from spikemesh.lm.reference import NUM_SEQUENCES, compute_reference_losses, losses_agree
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.models.spiking.layers.conv import causal_conv
 from spikemesh.models.spiking.layers.copy_head import compute_copy_head
-from spikemesh.models.spiking.layers.fast_weights import fast_weights, initial_state
 from spikemesh.models.spiking.layers.functional import lif
 from spikemesh.models.spiking.layers.fused.check import Case, draw, explain_missing_triton, find_problem
 from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
-from spikemesh.models.spiking.layers.fused.fast_weights import fused_fast_weights, pad_heads
 from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS, Neurons, read_currents, read_stream
+from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.layers.norm import rms_norm
+from spikemesh.models.spiking.layers.recurrence import gated_recurrence
 from spikemesh.models.spiking.model.config import ModelConfig
 
 SURROGATE_SLOPE = 2.0
@@ -118,11 +117,10 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
     for name, num_rows in (("the gated neurons", 2 * num_neurons), ("the hidden neurons", num_neurons)):
         yield Case(name, _fused_hidden, _plain_hidden, (random(num_rows, length, batch_size).to(dtype), *neurons))
 
-    # Two batch rows and four heads, after three earlier tokens. The noise spares the memory's 0/1 flags, at its end.
-    _, memory = fast_weights(random(3, 2, 4 * HEAD_INPUTS), initial_state(beta, 2, 4))
-    memory[:, :, :-NUM_KEYS] += random(2, 4, memory.shape[2] - NUM_KEYS)
-    x = random(length, 2, 4 * HEAD_INPUTS).to(dtype)
-    yield Case("the fast weights", _fused_fast_weights, fast_weights, (x, memory))
+    inputs = random(2 * num_neurons, length, batch_size).to(dtype)
+    bias = random(num_neurons)
+    state = random(batch_size, num_neurons)
+    yield Case("the recurrence", fused_recurrence, _plain_recurrence, (inputs, bias, state))
 
     # The second row has a short document, and then one that repeats it. Large logits reach the exponent's limits.
     tokens = torch.tensor([[*TEXT], [*TEXT[:-40], END_OF_TEXT, *TEXT[:19], END_OF_TEXT, *TEXT[:19]]]).T
@@ -177,11 +175,9 @@ def _plain_hidden(x: Tensor, beta: Tensor, threshold: Tensor, v: Tensor) -> tupl
     return _run_plain_neurons(rms_norm(x.permute(1, 2, 0)), beta, threshold, v)
 
 
-def _fused_fast_weights(x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
-    """Compute `fast_weights`, as if a matrix with two groups had produced `x`."""
-    groups = torch.unflatten(pad_heads(x).flatten(0, 1), 1, (2, -1)).transpose(0, 1)
-    y, state = fused_fast_weights(groups, state)
-    return y.permute(1, 2, 0), state
+def _plain_recurrence(inputs: Tensor, bias: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
+    y, state = gated_recurrence(inputs.permute(1, 2, 0), bias, state)
+    return y.permute(2, 0, 1), state
 
 
 def _fused_copy_head(*inputs: Tensor) -> list[Tensor]:

@@ -30,7 +30,7 @@ GROUP_SIZE = tl.constexpr(8)
 
 
 @triton.jit
-def _locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
+def locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
     """Return this program's lanes, their neurons and batch rows, and which of them exist."""
     # Lanes have 32-bit indices, which saves registers. A neuron's offset in the activations can need 64 bits.
     index = tl.program_id(0) * block_size + tl.arange(0, block_size)
@@ -40,7 +40,7 @@ def _locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
 
 
 @triton.jit
-def _load_group(pointer, stride, num_left, group_size: tl.constexpr):
+def load_group(pointer, stride, num_left, group_size: tl.constexpr):
     """Return a tuple with the values of the next `group_size` tokens, of which only the first `num_left` exist."""
     values = ()
     for step in tl.static_range(group_size):
@@ -101,7 +101,7 @@ def forward(
     block_size: tl.constexpr,
 ):
     """Run the neurons. `excess` receives the potential minus the threshold, for the backward pass."""
-    lane, neuron, row, mask = _locate_lanes(batch_size, num_lanes, block_size)
+    lane, neuron, row, mask = locate_lanes(batch_size, num_lanes, block_size)
     decay = tl.load(beta + neuron)
     theta = tl.load(threshold + neuron)
     v = tl.load(v0 + lane)
@@ -115,10 +115,10 @@ def forward(
 
     for num_done in range(0, num_steps, GROUP_SIZE):
         num_left = num_steps - num_done
-        group_x = _load_group(x + offsets, step_stride, num_left, GROUP_SIZE)
-        group_scale = _load_group(scale + num_done * batch_size + row, batch_size, num_left, GROUP_SIZE)
+        group_x = load_group(x + offsets, step_stride, num_left, GROUP_SIZE)
+        group_scale = load_group(scale + num_done * batch_size + row, batch_size, num_left, GROUP_SIZE)
         if gate is not None:
-            group_gate = _load_group(gate + offsets, step_stride, num_left, GROUP_SIZE)
+            group_gate = load_group(gate + offsets, step_stride, num_left, GROUP_SIZE)
         for step in tl.static_range(GROUP_SIZE):
             if step < num_left:
                 current = group_x[step].to(tl.float32)
@@ -183,7 +183,7 @@ def backward(
     The gradients of the parameters are per lane, so the caller sums them over the batch. Events grow while the excess
     is between 0 and `span`. At a distance d from that interval, the surrogate gradient is height / (1 + (slope * d)^2).
     """
-    lane, neuron, row, mask = _locate_lanes(batch_size, num_lanes, block_size)
+    lane, neuron, row, mask = locate_lanes(batch_size, num_lanes, block_size)
     decay = tl.load(beta + neuron)
     theta = tl.load(threshold + neuron)
     grad_v = tl.load(grad_last_v + lane)
@@ -210,12 +210,12 @@ def backward(
 
     for num_done in range(0, num_steps, group_size):
         num_left = num_steps - num_done
-        group_excess = _load_group(excess + offsets, -step_stride, num_left, group_size)
-        group_grad = _load_group(grad_events + shuffled_offsets, -step_stride, num_left, group_size)
+        group_excess = load_group(excess + offsets, -step_stride, num_left, group_size)
+        group_grad = load_group(grad_events + shuffled_offsets, -step_stride, num_left, group_size)
         shuffled_offsets -= group_size * tl.cast(step_stride, tl.int64)
         if taps is not None:
-            group_x = _load_group(x + offsets, -step_stride, num_left, group_size)
-            group_scale = _load_group(scales, -batch_size, num_left, group_size)
+            group_x = load_group(x + offsets, -step_stride, num_left, group_size)
+            group_scale = load_group(scales, -batch_size, num_left, group_size)
             scales -= group_size * batch_size
         for step in tl.static_range(group_size):
             if step < num_left:
