@@ -20,11 +20,11 @@ FULL_CONFIG = ModelConfig(
     embedding_divisor=2,
     d_ff=64,
     num_layers=2,
-    fast_weight_heads=2,
+    d_memory=32,
 )
 """Every component, a narrow embedding, and a tokenizer with merges that leaves some IDs unused."""
 LIF_CONFIG = ModelConfig(d_model=48, d_ff=64, num_layers=2, max_event=1, gate=False, norm=False, copy_length=0)
-"""Bytes and binary spikes, and no gate, norms, fast weights or copy head."""
+"""Bytes and binary spikes, and no gate, norms, memory or copy head."""
 CONFIGS = {"full": FULL_CONFIG, "lif": LIF_CONFIG}
 VARIANTS = {
     **CONFIGS,
@@ -32,7 +32,7 @@ VARIANTS = {
     "7-levels": FULL_CONFIG.replace(max_event=7),
     "no-gate": FULL_CONFIG.replace(gate=False),
     "no-norm": FULL_CONFIG.replace(norm=False),
-    "no-memory": FULL_CONFIG.replace(fast_weight_heads=0),
+    "no-memory": FULL_CONFIG.replace(d_memory=0),
     "dense": FULL_CONFIG.replace(density=1.0),
     "no-context": FULL_CONFIG.replace(conv_size=1, copy_length=0, embedding_divisor=1),
 }
