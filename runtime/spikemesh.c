@@ -611,7 +611,10 @@ static void step_memory(Memory *memory, const float *restrict inputs, int size) 
     float *restrict averages = memory->averages;
     for (int i = 0; i < size; i++) {
         float keep = sigmoid(gates[i] + memory->biases[i]);
-        averages[i] = inputs[i] + keep * (averages[i] - inputs[i]);
+        float average = keep * averages[i] + (1.0f - keep) * inputs[i];
+        // Without events, an average would decay to a subnormal number and stay there, which is slow on many
+        // processors. Above this limit, even its square in the norm is a normal number.
+        averages[i] = fabsf(average) < 1e-18f ? 0.0f : average;
     }
 }
 
@@ -1069,7 +1072,9 @@ static float take_float(Loader *loader) {
 static void load_config(Loader *loader, Config *config) {
     require(loader, take_word(loader) == INDEX_MAGIC,
             "this is not a model file with an index for the runtime. `spikemesh export` without --dense writes one");
-    require(loader, take_word(loader) == INDEX_VERSION, "the file needs another version of this runtime");
+    uint32_t version = take_word(loader);
+    require(loader, version >= INDEX_VERSION, "the file has the architecture of spikemesh 2.0, and needs its runtime");
+    require(loader, version <= INDEX_VERSION, "the file needs a later version of this runtime");
     config->format = (Format)take_setting(loader, FLOAT32, INT4);
     config->vocab_size = take_setting(loader, FIRST_MERGED_TOKEN, NO_TOKEN);
     config->d_embedding = take_setting(loader, 1, 1 << 14);

@@ -7,6 +7,8 @@ fail, fix the code.
     models/                 A briefly trained model, with its tokenizer, in each kind of file.
     inputs/, merged/        Checkpoints and their merges.
     expected.json           What the version that wrote these files has read from them.
+
+The folder of 2.0 has only its merges of other checkpoints, and one model file that must be refused.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ OVERRIDES = {
     "model.d_model": 16,
     "model.embedding_divisor": 2,
     "model.d_ff": 16,
-    "model.fast_weight_heads": 1,
+    "model.d_memory": 16,
     "model.shuffle_seed": 7,
     "train.inner_steps": 16,
 }

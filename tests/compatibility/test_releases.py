@@ -14,18 +14,26 @@ import numpy as np
 import pytest
 
 import spikemesh
+from spikemesh.errors import InvalidData
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.inference import Runtime
+from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 from tests.compatibility.generate import ROOT, score_in_torch
 from tests.runtime import programs
+from tests.ui.cli.conftest import Run, run
+
+__all__ = ["run"]
 
 VERSIONS = sorted(path.parent.name for path in ROOT.glob("*/expected.json"))
+MODEL_VERSIONS = [version for version in VERSIONS if version != "2.0"]
+OLD_MODEL = ROOT / "2.0" / "models" / "int8.safetensors"
 
 Expected = dict[str, Any]
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture(params=MODEL_VERSIONS)
 def expected(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Expected:
     """Change into a copy of one release's files, and return what that release has read from them."""
     copy = shutil.copytree(ROOT / request.param, tmp_path / "release")
@@ -59,6 +67,7 @@ def test_model_files_define_the_same_model_without_torch(expected: Expected) -> 
         assert_same_losses(new_losses, losses)
 
 
+@pytest.mark.parametrize("expected", VERSIONS, indirect=True)
 def test_merges_verify_and_repeat_to_the_byte(expected: Expected) -> None:
     for name, arguments in expected["merges"].items():
         old = Path(f"merged/{name}.safetensors")
@@ -68,12 +77,55 @@ def test_merges_verify_and_repeat_to_the_byte(expected: Expected) -> None:
         assert Path(old.name).read_bytes() == old.read_bytes()
 
 
-@pytest.mark.long
-def test_model_files_define_the_same_model_in_c(expected: Expected) -> None:
-    """Python replaces an index that it does not expect, so only a C program depends on the one in the file."""
+@pytest.mark.parametrize(
+    "command",
+    [
+        "generate old",
+        "eval old --data text.txt",
+        "init out --from old",
+        "export old -o out.safetensors",
+        "merge old -o out.safetensors",
+        "merge new old -o out.safetensors",
+        "merge new --base old -o out.safetensors",
+    ],
+)
+def test_old_model_is_refused(command: str, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("text.txt").write_text("Once upon a time")
+    files = {"old": OLD_MODEL, "new": ROOT / MODEL_VERSIONS[-1] / "models" / "int8.safetensors"}
+    code, _, error = run(*(files.get(word, word) for word in command.split()))
+    assert code != 0
+    assert "spikemesh 2.0" in error and "upgrade" not in error
+    assert not any(tmp_path.glob("out*"))
+
+
+def test_old_model_is_not_merged_as_an_ordinary_checkpoint(tmp_path: Path) -> None:
+    data = OLD_MODEL.read_bytes()
+    metadata = read_metadata(data)
+    del metadata[WEIGHT_FORMAT_KEY]  # It now counts as a dense file, which a merge need not convert.
+    path = tmp_path / "dense.safetensors"
+    path.write_bytes(write_tensors(read_tensor_file(data), metadata))
+    with pytest.raises(InvalidData, match=r"spikemesh 2\.0"):
+        spikemesh.merge([path], out=None)
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     sources = (ROOT / "score.c", programs.RUNTIME / "spikemesh.c")
-    program = Path("score").absolute()
-    programs.run(["cc", "-ffp-contract=off", "-I", programs.RUNTIME, *sources, "-lm", "-o", program])
+    path = tmp_path_factory.mktemp("score") / "score"
+    programs.run(["cc", "-ffp-contract=off", "-I", programs.RUNTIME, *sources, "-lm", "-o", path])
+    return path
+
+
+@pytest.mark.long
+def test_old_model_is_refused_in_c(program: Path) -> None:
+    with pytest.raises(RuntimeError, match=r"spikemesh 2\.0"):
+        programs.run([program, OLD_MODEL])
+
+
+@pytest.mark.long
+def test_model_files_define_the_same_model_in_c(expected: Expected, program: Path) -> None:
+    """Python replaces an index that it does not expect, so only a C program depends on the one in the file."""
     text = "".join(f"{line}\n" for line in expected["tokens"]).encode()
     for name in ("float", "int8", "int4"):
         rows = [row.split() for row in programs.run([program, f"models/{name}.safetensors"], text).splitlines()]

@@ -10,12 +10,12 @@ import pytest
 
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.inference import Runtime
-from spikemesh.models.spiking.model import read_model_file
+from spikemesh.models.spiking.model import ModelWeights, read_model_file, write_model_file
 from spikemesh.models.spiking.model.runtime_index import build_index
 from tests.kernels.driver import require_commands
 from tests.models.spiking.inference.handmade import TOKENIZER
 from tests.models.spiking.inference.reference import assert_runtime_matches_torch
-from tests.runtime.models import BASE
+from tests.runtime.models import BASE, CONFIGS
 from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
 
 pytestmark = pytest.mark.long
@@ -76,6 +76,20 @@ def test_every_target_gives_the_same_logits_loss_and_text(
         assert sample(other, model, **options) == sample(driver, model, **options), name
 
 
+def test_average_without_events_decays_to_zero_and_not_to_a_subnormal_number(driver: Command, tmp_path: Path) -> None:
+    """Only the letter "a" writes to this model's memory. Its logits are 1 for as long as the average is positive."""
+    config = CONFIGS["binary"].replace(d_model=1, d_ff=1, d_memory=1, density=1.0, conv_size=1)
+    weights = ModelWeights.from_flat(config, np.ones(config.layout.num_parameters, np.float32))
+    weights.arrays["embedding.weight"][:] = 0
+    weights.arrays["embedding.weight"][ord("a")] = 1
+    weights.arrays["blocks.0.hidden.threshold"][-1] = np.finfo(np.float32).smallest_subnormal
+    path = tmp_path / "model.safetensors"
+    write_model_file(path, weights)
+    logits = compute_logit_bits(driver, path, b"a" + b"b" * 400).reshape(-1, config.vocab_size)
+    assert logits[:100].all()
+    assert not logits[-1].any()
+
+
 def test_header_works_in_cpp(tmp_path: Path) -> None:
     require_commands("gcc", "g++")
     source = tmp_path / "main.cpp"
@@ -86,7 +100,7 @@ def test_header_works_in_cpp(tmp_path: Path) -> None:
 
 
 def test_blocks_cannot_share_tensors_to_take_more_memory(driver: Command, tmp_path: Path) -> None:
-    config = BASE.replace(num_layers=100, fast_weight_heads=8)
+    config = BASE.replace(num_layers=100, d_memory=256)
     index = build_index(config, "int8", offsets=defaultdict(int))  # Every tensor lies within the index itself.
     path = tmp_path / "model.safetensors"
     path.write_bytes(bytes(8) + index.tobytes())

@@ -19,7 +19,7 @@ from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.inference.check import runtime_agrees
 from spikemesh.models.spiking.layers import LIF
 from spikemesh.models.spiking.layers.copy_head import CopyHead
-from spikemesh.models.spiking.layers.fast_weights import fast_weights
+from spikemesh.models.spiking.layers.recurrence import GatedRecurrence
 from spikemesh.models.spiking.model import blocks, fused_check
 from tests.hang import HANG_S, wait_until
 from tests.models.spiking.model.conftest import VARIANTS
@@ -30,6 +30,7 @@ from tests.ui.cli.conftest import Run, run, text
 __all__ = ["run", "text"]
 
 RUN_NEURONS = LIF.forward
+RUN_RECURRENCE = GatedRecurrence.forward
 RUN_COPY_HEAD = CopyHead.forward
 
 
@@ -46,7 +47,7 @@ EDITS = {
     "gelu": (blocks, "F", SimpleNamespace(silu=F.gelu, embedding=F.embedding)),
     "relu": (blocks, "F", SimpleNamespace(silu=F.relu, embedding=F.embedding)),
     "reset": (LIF, "forward", reset_by_subtraction),
-    "fast weights": (blocks, "fast_weights", lambda x, state: fast_weights(0.9 * x, state)),
+    "recurrence": (GatedRecurrence, "forward", lambda self, x, state: RUN_RECURRENCE(self, 0.9 * x, state)),
     "copy head": (CopyHead, "forward", lambda self, x, tokens: RUN_COPY_HEAD(self, x.clone(), tokens).lerp(x, 0.1)),
 }
 
@@ -60,7 +61,7 @@ def test_runtime_agrees_until_a_part_of_the_model_is_edited(name: str) -> None:
         "gelu": config.gate,
         "relu": config.gate,
         "reset": True,
-        "fast weights": config.fast_weight_heads > 0,
+        "recurrence": config.d_memory > 0,
         "copy head": config.copy_length > 0,
     }
     is_noticed = {}

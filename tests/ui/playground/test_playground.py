@@ -46,7 +46,7 @@ expect.set_options(timeout=1000 * HANG_S)
 
 def write_model(path: Path, weight_format: WeightFormat = "int8", **changes: Any) -> Path:
     """Write a random model that never ends its text."""
-    sizes = {"d_model": 76, "embedding_divisor": 2, "d_ff": 148, "num_layers": 2, "fast_weight_heads": 2}
+    sizes = {"d_model": 76, "embedding_divisor": 2, "d_ff": 148, "num_layers": 2, "d_memory": 64}
     weights = make_random_weights(ModelConfig(**sizes | changes, **WITH_MERGES))
     weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -100
     write_model_file(path, weights.quantize(weight_format))
@@ -247,7 +247,7 @@ def test_bad_files_keep_the_previous_model(page: Page, url: str, model: Path, tm
 
 
 def test_dropped_model_with_835_layers_runs(page: Page, url: str, tmp_path: Path) -> None:
-    path = write_model(tmp_path / "deep", num_layers=417, d_model=12, d_ff=4, fast_weight_heads=0)
+    path = write_model(tmp_path / "deep", num_layers=417, d_model=12, d_ff=4, d_memory=0)
     open_idle_worker(page, url)
     files = {"items": [], "files": [str(path)], "dragOperationsMask": 1}
     devtools = page.context.new_cdp_session(page)

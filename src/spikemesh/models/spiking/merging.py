@@ -30,7 +30,12 @@ from spikemesh.kernels import ALL_DTYPES
 from spikemesh.lm.tokenizer.bpe import HASH_BYTES
 from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.file_format import read_model_file
-from spikemesh.models.spiking.model.metadata import MODEL_KEY, build_model_metadata, parse_model_metadata
+from spikemesh.models.spiking.model.metadata import (
+    MODEL_KEY,
+    OldArchitecture,
+    build_model_metadata,
+    parse_model_metadata,
+)
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME, get_file_shapes, plan_compact_file
 from spikemesh.models.spiking.model.weights import DenseView, Floats, ModelWeights
 from spikemesh.utils.files.safetensors_header import SHUFFLE_SEED_NAME, TOKENIZER_HASH_NAME, WEIGHT_FORMAT_KEY
@@ -86,9 +91,11 @@ def _make_index(config: ModelConfig, outputs: Sequence[TensorInfo]) -> TensorVie
 
 
 def read_config(file: Checkpoint) -> ModelConfig | None:
-    """Return the config of a spikemesh model, or None if `file` has no usable one."""
+    """Return the config of a spikemesh model, or None if `file` has no usable one. Refuse a model of 2.0."""
     try:
         return parse_model_metadata(file.metadata) if MODEL_KEY in file.metadata else None
+    except OldArchitecture as error:
+        raise InvalidData(f"{file.path} does not contain a usable model: {error.problem}", hint=error.hint) from error
     except InvalidData:  # A dense file is still an ordinary checkpoint. `_convert` rejects a compact one.
         return None
 

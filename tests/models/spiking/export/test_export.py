@@ -76,7 +76,7 @@ def test_example_runs_and_logits_match_without_spikemesh(tmp_path: Path) -> None
 
 
 def test_lm_eval_matches_our_loss(text: Path, tmp_path: Path) -> None:
-    sizes = {"vocab_size": 400, "d_model": 64, "embedding_divisor": 2, "d_ff": 128, "fast_weight_heads": 1}
+    sizes = {"vocab_size": 400, "d_model": 64, "embedding_divisor": 2, "d_ff": 128, "d_memory": 32}
     overrides = {f"model.{name}": size for name, size in sizes.items()} | {"train.inner_steps": 24}
     trained = train(create_tiny_run(tmp_path / "run", text, preset="nano", overrides=overrides))
     # In short documents, a wrong start token would change the loss by more than the tolerance.

@@ -82,7 +82,7 @@ def test_quantized_model_and_weights_outside_the_blocks(ours: SpikingLM, tmp_pat
 
 
 def test_copy_window_slides_in_a_state_of_fixed_size(tmp_path: Path) -> None:
-    ours = make_model(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=0))
+    ours = make_model(FULL_CONFIG.replace(num_layers=1, d_memory=0))
     ours.copy_head.decay_logit.fill_(12)
     ours.head.w_out.weight.zero_()  # Events no longer affect the logits.
     window = connectivity.COPY_WINDOW

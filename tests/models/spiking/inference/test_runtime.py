@@ -44,7 +44,7 @@ TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 
 FORMATS: tuple[WeightFormat, ...] = ("float", "int8", "int4")
 
-FULL = {"fast_weight_heads": 2, "embedding_divisor": 2, **WITH_MERGES}
+FULL = {"d_memory": 60, "embedding_divisor": 2, **WITH_MERGES}
 PURE_LIF = {"max_event": 1, "gate": False, "norm": False, "copy_length": 0}
 VARIANTS: dict[str, dict[str, Any]] = {
     "default": {},
@@ -58,8 +58,8 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "one-tap": {"conv_size": 1},
     "long-contexts": {"conv_size": 32, "copy_length": 255},
     "narrow-embedding": {"embedding_divisor": 3},
-    "dense-odd-sizes": {"density": 1.0, "d_model": 157, "d_ff": 139, "fast_weight_heads": 3},
-    "sparsest": {"density": 0.03125, "d_model": 96, "d_ff": 32},
+    "dense-odd-sizes": {"density": 1.0, "d_model": 157, "d_ff": 139, "d_memory": 97},
+    "sparsest": {"density": 0.03125, "d_model": 96, "d_ff": 32, "d_memory": 32},
 }
 
 
@@ -140,14 +140,27 @@ def test_417_blocks_match_torch() -> None:
 
 def test_widest_hidden_layer_matches_torch() -> None:
     """It has more neurons than 16 bits can index."""
-    config = make_config(num_layers=1, d_model=32, d_ff=1 << 16, density=0.03125, fast_weight_heads=1)
+    config = make_config(num_layers=1, d_model=32, d_ff=1 << 16, density=0.03125, d_memory=1 << 14)
     assert_runtime_matches_torch(make_random_weights(config), b"def")
 
 
-def test_saturated_gates_match_torch() -> None:
-    weights = make_random_weights(make_config())
-    weights.tensors["blocks.0.w_in.weight"][:] *= 1000
+@pytest.mark.parametrize("name", ["w_in.weight", "w_memory.weight", "memory.bias"])
+def test_saturated_gates_match_torch(name: str) -> None:
+    weights = make_random_weights(make_config(d_memory=60))
+    weights.tensors[f"blocks.0.{name}"][:] *= 1000
     assert_runtime_matches_torch(weights, TEXT[:20].tobytes())
+
+
+def test_nan_in_the_memory_silences_only_its_neurons() -> None:
+    config = make_config(num_layers=1, d_memory=60)
+    weights = make_random_weights(config)
+    weights.arrays["blocks.0.input.threshold"][:] = -1e6  # All neurons send their largest event.
+    weights.arrays["blocks.0.w_memory.weight"][0, :2, 0] = 3e38, -3e38  # These products overflow, and their sum is NaN.
+    session = Runtime(weights).new_session()
+    assert np.isfinite(session.feed(TEXT[:5])).all()
+    events = session.get_events()["blocks.0.hidden"]
+    assert events[: config.d_ff].any()
+    assert not events[config.d_ff :].any()
 
 
 @pytest.fixture(params=["pure-lif", "full"])

@@ -15,7 +15,7 @@ from tests.models.spiking.inference.reference import add_copy_logits, make_rando
 
 CONFIGS = {
     "pure-lif": ModelConfig(d_model=32, d_ff=48, max_event=1, copy_length=0),
-    "full": ModelConfig(d_model=32, embedding_divisor=2, d_ff=48, fast_weight_heads=1, **WITH_MERGES),
+    "full": ModelConfig(d_model=32, embedding_divisor=2, d_ff=48, d_memory=32, **WITH_MERGES),
 }
 PROMPT = b"def name(self, name):\n    self."
 
