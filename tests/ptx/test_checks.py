@@ -33,7 +33,10 @@ def run(body: str, size: int = 64, **options: Any) -> list[int]:
         ("st.global.b32 [%x], %thread;", "data race"),
         ("st.shared.b32 [global_smem], %thread;", "data race"),
         ("st.global.b32 [%own], 1; atom.global.gpu.relaxed.add.u32 %a, [%x], 1;", "data race"),
-        ("setp.lt.u32 %p, %thread, 32; @%p ret; setp.lt.u32 %p, %thread, 40; @%p bar.warp.sync -1;", "divergence"),
+        (
+            "setp.lt.u32 %p, %thread, 32; @%p ret; setp.lt.u32 %p, %thread, 40; @%p vote.sync.all.pred %p, %p, -1;",
+            "divergence",
+        ),
         ("setp.lt.u32 %p, %thread, 32; @%p bra SKIP; bar.sync 0; SKIP:", "divergence"),
         ("setp.eq.u32 %p, %thread, 3; @%p bra SKIP; shfl.sync.bfly.b32 %a, %thread, 1, 31, -1; SKIP:", "divergence"),
     ],
@@ -57,7 +60,6 @@ def test_the_bounds_are_those_of_a_view_and_not_of_its_storage() -> None:
 
 OTHER_LANE = 1
 OTHER_WARP = 32
-WARP_BARRIER = "bar.warp.sync -1;"
 BARRIER = "bar.sync 0;"
 
 
@@ -66,8 +68,8 @@ BARRIER = "bar.sync 0;"
     [
         (0, "", False),
         (OTHER_LANE, "", True),
-        (OTHER_LANE, WARP_BARRIER, False),
-        (OTHER_WARP, WARP_BARRIER, True),
+        (OTHER_LANE, BARRIER, False),
+        (OTHER_WARP, "", True),
         (OTHER_WARP, BARRIER, False),
     ],
 )

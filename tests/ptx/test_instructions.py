@@ -86,7 +86,7 @@ def test_matrices_are_stored_and_loaded_by_rows_or_by_columns(store: str, load: 
         mad.lo.u32 %b, %c, 16, %b;
         ld.global.b32 %a, [%own];
         stmatrix.sync.aligned.m8n8.x1{store}.shared.b16 [%b], {{%a}};
-        bar.warp.sync -1;
+        bar.sync 0;
         ldmatrix.sync.aligned.m8n8.x1{load}.shared.b16 {{%a}}, [%b];
         st.global.b32 [%own], %a;
     """

@@ -48,15 +48,12 @@ class Clock:
         self.threads_per_program = threads_per_program
         self._num_threads = num_programs * threads_per_program
         self._time = 1
-        self._program_synchronized_at = np.ones(self._num_threads, np.int64)
-        self._warp_synchronized_at = np.ones(self._num_threads, np.int64)
+        self._synchronized_at = np.ones(self._num_threads, np.int64)
 
-    def synchronize(self, threads: Array, *, whole_program: bool) -> None:
-        """Record that `threads` have passed a barrier for their program, or only for their warp."""
+    def synchronize(self, threads: Array) -> None:
+        """Record that `threads` have passed a barrier for their program."""
         self._time += 1
-        self._warp_synchronized_at[threads] = self._time
-        if whole_program:
-            self._program_synchronized_at[threads] = self._time
+        self._synchronized_at[threads] = self._time
 
     def stamp(self, threads: Array) -> Array:
         return self._time * self._num_threads + threads
@@ -64,11 +61,9 @@ class Clock:
     def may_overlap(self, stamps: Array, threads: Array) -> Array:
         """Return where a GPU could execute the earlier accesses `stamps` after what `threads` do now."""
         times, others = np.divmod(stamps, self._num_threads)
-        same_warp = others // WARP_SIZE == threads // WARP_SIZE
         same_program = others // self.threads_per_program == threads // self.threads_per_program
         ordered = (stamps == _NEVER) | (others == threads)
-        ordered |= same_warp & (times < self._warp_synchronized_at[threads])
-        ordered |= same_program & (times < self._program_synchronized_at[threads])
+        ordered |= same_program & (times < self._synchronized_at[threads])
         return ~ordered
 
 

@@ -43,14 +43,9 @@ def synchronize_program(operands: Operands) -> Effect:
 
     def effect(threads: Threads) -> None:
         _check_convergence(threads, threads.clock.threads_per_program)
-        threads.clock.synchronize(threads.active, whole_program=True)
+        threads.clock.synchronize(threads.active)
 
     return effect
-
-
-@decodes(r"bar\.warp\.sync")
-def synchronize_warp(operands: Operands) -> Effect:
-    return _in_whole_warps(lambda threads: threads.clock.synchronize(threads.active, whole_program=False), *operands)
 
 
 @decodes(r"shfl\.sync\.(?P<mode>bfly|idx|up|down)\.b32")
