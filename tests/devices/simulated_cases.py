@@ -35,7 +35,7 @@ from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 ALL_PARTS = {
     "model.d_model": 64,
-    "model.fast_weight_heads": 1,
+    "model.d_memory": 32,
     "model.embedding_divisor": 2,
     "model.vocab_size": VOCAB_SIZE,
     "model.merges": TOKENIZER.to_base64(),

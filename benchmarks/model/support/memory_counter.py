@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.family import Family
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
@@ -37,6 +38,9 @@ def count_peak_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan
         step = TrainingStep(DeviceModel(family, module, replace(plan, device="meta")), train_config)
         # The optimizers allocate their state at the end of the first step, so only a later one reaches the peak.
         step.run(Batch(tokens[:1, :3]), train_config.learning_rate)
+        if resets is not None:  # So many steps pass before the first one continues from a carried state.
+            for _ in range(INTERLEAVE_STEPS):
+                step.run(Batch(tokens[:, :2], resets), train_config.learning_rate)
         step.run(Batch(tokens, resets), train_config.learning_rate)
     return counter.peak_bytes
 

@@ -316,7 +316,7 @@ def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> 
     code, out, _ = run("plan", "--model", path, "--set", "model.vocab_size=300", "--public")
     assert code == 0 and "90,000 parameters" in out and "far more than for a sparse model" in out
     assert "doctor --bench --model" in out and "trainable" not in out and "neurons" not in out
-    assert "would send 12.4 times as much" in run("plan", "--preset", "1b")[1]
+    assert "would send 12.8 times as much" in run("plan", "--preset", "1b")[1]
 
     broken = tmp_path / "broken.py"
     broken.write_text(BIGRAMS.replace("Embedding", "Linear"))

@@ -39,22 +39,24 @@ def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], 
         header_bytes = save_weights(tmp_path / "m.safetensors", weights, kind).stat().st_size - num_bytes
         assert 0 < header_bytes < 4096 * spiking.num_layers
 
-    head_synapses = synapses.pop("head.w_out.weight")
-    events = preset.model.block_rate * sum(synapses.values()) + preset.model.head_rate * head_synapses
+    config = preset.model
+    hidden_rate = (config.ff_rate_init * config.d_ff + config.rate_init * config.d_memory) / config.num_hidden
+    hidden_synapses = sum(synapses.pop(f"blocks.{index}.w_out.weight") for index in range(config.num_layers))
+    events = hidden_rate * hidden_synapses + config.rate_init * sum(synapses.values())
     assert spiking.synaptic_events == pytest.approx(events, abs=1)
 
 
 def test_operations_match_a_count_by_hand() -> None:
-    config = ModelConfig(vocab_size=300, d_model=16, embedding_divisor=2, d_ff=32, density=0.5, fast_weight_heads=1)
+    config = ModelConfig(vocab_size=300, d_model=16, embedding_divisor=2, d_ff=32, density=0.5, d_memory=32)
     rates = {"blocks.0.input": 0.5, "blocks.0.hidden": 0.25, "head.input": 0.25}  # 8, 16 and 2 events
     assert count_operations(config, rates)._asdict() == {
-        "synaptic_events": 8 * (32 + 97) + 16 * 8 + 2 * 300,
+        "synaptic_events": 8 * (32 + 32) + 16 * 8 + 2 * 300,
         "neurons": 2 * (16 + 64 + 8) + 3 * (8 + 16 + 2),
         "norms": 2 * (16 + 32 + 32 + 8),
         "convolutions": (16 + 8) * 4,
         "gates": 2 * 32,
         "residuals": 16 + 8,
-        "fast_weights": 64 + 24 * 32 + 3 * 32,
+        "recurrences": 4 * 32,
         "copy_head": 2 * 1024 + 6 * 300,
     }
 

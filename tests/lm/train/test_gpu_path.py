@@ -46,15 +46,9 @@ def compute_gradient(model: SpikingLM, tokenized: TokenizedText, precision: str)
 
 @pytest.mark.long
 @pytest.mark.parametrize(("precision", "min_cosine"), [("fp16", 0.9), ("bf16", 0.8)])
-@pytest.mark.parametrize(
-    "changes", [{"fast_weight_heads": 0, "num_layers": 2}, {"num_layers": 1}], ids=["deep", "fast_weights"]
-)
 @pytest.mark.usefixtures("without_kernels")
-def test_half_precision_gradient_matches_fp32(
-    changes: dict[str, int], tokenized: TokenizedText, precision: str, min_cosine: float
-) -> None:
-    """Depth and fast weights are tested apart. Rounding can change which keys win, and later blocks amplify that."""
-    model = make_model(CONFIG.replace(**changes), tokenized)
+def test_half_precision_gradient_matches_fp32(tokenized: TokenizedText, precision: str, min_cosine: float) -> None:
+    model = make_model(CONFIG.replace(num_layers=2), tokenized)
     (loss, actual), (expected_loss, expected) = (compute_gradient(model, tokenized, p) for p in (precision, "fp32"))
     assert loss != expected_loss and loss == pytest.approx(expected_loss, abs=0.02)
     for name, gradient in expected.items():
@@ -120,10 +114,10 @@ def test_estimate_covers_the_memory_of_muon(precision: str) -> None:
 def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
     checkpointing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
+    """A micro-batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
     for module in (copy_head, memory):  # The chunks shrink with the sequences, so that they hold as many logits.
         monkeypatch.setattr(module, "COPY_CHUNK_TOKENS", COPY_CHUNK_TOKENS * 32 // 512)
-    family, train_config, _ = load_preset("1b", {"train.batch_size": 128, "train.seq_len": 32})
+    family, train_config, _ = load_preset("1b", {"train.batch_size": 256, "train.seq_len": 32})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
     peak_bytes = count_peak_bytes(family, train_config, plan)
     assert peak_bytes < (6.5e9 if checkpointing else 8e9)
@@ -136,10 +130,9 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
 )
 def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: dict[str, int]) -> None:
     """`25m` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
-    family, train_config, _ = load_preset(preset, {"train.batch_size": 256, "train.seq_len": 16, **overrides})
+    family, train_config, _ = load_preset(preset, {"train.batch_size": 512, "train.seq_len": 16, **overrides})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=256)
-    # A single step does not carry states.
-    estimate = estimate_device_bytes(family, train_config, plan) - family.estimate_carried_bytes(train_config)
+    estimate = estimate_device_bytes(family, train_config, plan)
     assert estimate == pytest.approx(count_peak_bytes(family, train_config, plan), rel=0.1)
 
 
@@ -150,6 +143,16 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
     family, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=16, checkpointing=checkpointing, fused=True)
+    peak_bytes = count_peak_bytes(family, train_config, plan)
+    assert estimate_device_bytes(family, train_config, plan) == pytest.approx(peak_bytes, rel=0.06)
+
+
+@pytest.mark.long
+def test_estimate_matches_the_states_that_a_step_carries() -> None:
+    """The sequences are so short that the states take most of the memory."""
+    family = SpikingFamily(CONFIG)
+    train_config = TrainConfig(batch_size=256, seq_len=2, tbptt_sequences=4)
+    plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, fused=True)
     peak_bytes = count_peak_bytes(family, train_config, plan)
     assert estimate_device_bytes(family, train_config, plan) == pytest.approx(peak_bytes, rel=0.06)
 
@@ -166,7 +169,7 @@ def test_10b_is_estimated_to_fit_13_gb() -> None:
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize(
     "changes",
-    [{"fast_weight_heads": 1}, {"gate": False}, {"vocab_size": 2048, "embedding_divisor": 4}],
+    [{"d_memory": 256}, {"gate": False}, {"vocab_size": 2048, "embedding_divisor": 4}],
     ids=["gated", "plain", "large vocabulary"],
 )
 def test_estimate_matches_the_activations_on_a_cpu(changes: dict[str, int], checkpointing: bool) -> None:

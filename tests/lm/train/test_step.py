@@ -97,7 +97,7 @@ def test_reset_continues_from_initial_neuron_state(
 
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 def test_memory_estimate_counts_the_carried_states(config: ModelConfig) -> None:
-    state = SpikingLM(config).initial_state(INTERLEAVE_STEPS * 4)
+    state = SpikingLM(config).initial_state((INTERLEAVE_STEPS + 1) * 4)
     tensors = [state.last_tokens, *(tensor for layer in state.layers for tensor in layer.values())]
     estimates = [count_carried_state_bytes(config, TrainConfig(batch_size=4, tbptt_sequences=n)) for n in (1, 5)]
     assert estimates == [0, sum(tensor.nbytes for tensor in tensors)]

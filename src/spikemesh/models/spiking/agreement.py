@@ -35,7 +35,7 @@ MAX_ERROR = 0.4
 """The limits within which a device agrees with the CPU.
 
 They are loose, because rounding makes a few neurons near their threshold fire differently. On a CPU under autocast,
-the worst tensor of a preset is off by about 6 % in bf16, and other configs may round worse. Matrix products that are a
+the worst tensor of a preset is off by about 10 % in bf16, and other configs may round worse. Matrix products that are a
 fifth too large exceed the limit.
 """
 

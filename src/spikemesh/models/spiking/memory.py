@@ -47,10 +47,11 @@ def estimate_init_bytes(config: ModelConfig, seq_len: int) -> int:
 
 
 def count_carried_state_bytes(config: ModelConfig, train_config: TrainConfig) -> int:
-    """Return the size of the model states that truncated backpropagation through time keeps between steps."""
+    """Return the size of the model states that truncated backpropagation through time keeps."""
     if train_config.tbptt_sequences == 1:
         return 0
-    return INTERLEAVE_STEPS * train_config.batch_size * _count_sequence_state_bytes(config)
+    num_batches = INTERLEAVE_STEPS + 1  # A step keeps its old states until it has all the new ones.
+    return num_batches * train_config.batch_size * _count_sequence_state_bytes(config)
 
 
 def _count_sequence_state_bytes(config: ModelConfig) -> int:
@@ -119,9 +120,11 @@ def _count_saved_bytes(config: ModelConfig, on_cpu: bool, value_bytes: int) -> i
     """Return the bytes per token that one block saves for the backward pass."""
     num_bytes = (4 + value_bytes) * (config.d_model + config.num_hidden)  # the neurons' potentials and events
     num_bytes += 8 * config.d_model  # the normalized stream, and the convolution's copy of it
-    num_bytes += 16 * config.d_memory
-    if not on_cpu:  # The gate and the norm are recomputed from the output of `w_in`.
+    if not on_cpu:  # The gate, its norm and the recurrence are recomputed from the outputs of their matrices.
+        num_bytes += 3 * value_bytes * config.d_memory  # the recurrence's values, gates and normalized outputs
         return num_bytes + (2 if config.gate else 1) * value_bytes * config.d_ff
+    # The recurrence saves its values, gates and outputs in float32. Values that need no cast keep all inputs alive.
+    num_bytes += (16 if value_bytes == 4 else 12) * config.d_memory
     if config.gate:
         num_bytes += 3 * value_bytes * config.d_ff  # both factors, and the input of the SiLU
     # The CPU's neurons save their currents instead of their potentials. The norm shares them, unless they are a copy.

@@ -23,9 +23,9 @@ pytestmark = pytest.mark.long
 CONFIGS = {
     "full": FULL_CONFIG,
     "lif": VARIANTS["lif"],
-    "no-gate": FULL_CONFIG.replace(num_layers=1, gate=False, conv_size=2, fast_weight_heads=1, max_event=127),
+    "no-gate": FULL_CONFIG.replace(num_layers=1, gate=False, conv_size=2, d_memory=4, max_event=127),
     "no-norm": FULL_CONFIG.replace(num_layers=1, norm=False, density=1.0, copy_length=1),
-    "no-context": VARIANTS["no-context"].replace(num_layers=1, fast_weight_heads=0),
+    "no-context": VARIANTS["no-context"].replace(num_layers=1, d_memory=0),
 }
 
 
@@ -64,12 +64,13 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
     expected = take_step(model, batch, plan)
     actual = take_step(model, batch, replace(plan, fused=True))
     torch.testing.assert_close(actual, expected, rtol=1e-3, atol=1e-5)
-    assert all(values.any() for key, values in expected.items() if key.endswith(("weight", "threshold")))
+    assert all(values.any() for key, values in expected.items() if key.endswith(("weight", "threshold", "bias")))
 
 
 def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: npt.NDArray[np.int64]) -> None:
-    """The model is narrow, but has the preset's vocabulary, sparsity, heads and copy window. It trains on 32 tokens."""
-    family, train_config, _ = load_preset("1b", {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256})
+    """The model is narrow, but has the preset's vocabulary, sparsity and copy window. It trains on 32 tokens."""
+    sizes = {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256, "model.d_memory": 128}
+    family, train_config, _ = load_preset("1b", sizes)
     initial = initialize(family.config, tokens[:4], seed=3)
     batch = Batch(torch.from_numpy(tokens[:8, :5]))
 
@@ -86,7 +87,7 @@ def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: np
 
 
 def test_micro_batches_and_checkpointing_do_not_change_the_gradient(tokens: npt.NDArray[np.int64]) -> None:
-    model = perturb(initialize(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=1), tokens, seed=3))
+    model = perturb(initialize(FULL_CONFIG.replace(num_layers=1), tokens, seed=3))
     batch = Batch(torch.from_numpy(tokens[:3, :6]))
     plan = DevicePlan(micro_batch=2)
     expected = take_step(model, batch, plan)
@@ -95,7 +96,7 @@ def test_micro_batches_and_checkpointing_do_not_change_the_gradient(tokens: npt.
 
 
 def test_fp16_gradient_points_the_same_way_as_fp32(tokens: npt.NDArray[np.int64]) -> None:
-    model = initialize(FULL_CONFIG.replace(num_layers=1, fast_weight_heads=1), tokens, seed=3)
+    model = initialize(FULL_CONFIG.replace(num_layers=1), tokens, seed=3)
     batch = Batch(torch.from_numpy(tokens[:2, :17]))
     expected = take_step(model, batch, DevicePlan(micro_batch=2))
     actual = take_step(model, batch, DevicePlan(micro_batch=2, precision="fp16", fused=True))

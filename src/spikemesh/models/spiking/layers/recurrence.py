@@ -5,16 +5,21 @@ Shapes: L tokens (time), B batch, N channels.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from spikemesh.kernels.spiking.recurrence import recurrence_backward, recurrence_forward
 from spikemesh.models.spiking.layers.compiled import Draw, has_kernels, matches_torch
+from spikemesh.models.spiking.layers.functional import call_with_recomputation
 from spikemesh.models.spiking.layers.fused.check import Case
 from spikemesh.models.spiking.layers.memory_format import split_features
+
+Scan = Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Tensor]]
 
 
 class GatedRecurrence(nn.Module):
@@ -52,20 +57,47 @@ class GatedRecurrence(nn.Module):
 
 def gated_recurrence(inputs: Tensor, bias: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """Compute `GatedRecurrence.forward` with the given `bias`."""
+    if has_kernels(bias, state) and matches_torch(_list_cases):
+        return _gate_and_scan(_run_kernel, inputs, bias, state)
+    # The intermediate results are several times as large as the inputs, so the backward pass computes them again.
+    return call_with_recomputation(_gate_and_scan, _scan, inputs, bias, state)
+
+
+def _gate_and_scan(scan: Scan, inputs: Tensor, bias: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     x, gate = split_features(inputs, 2)
-    keep = torch.sigmoid(gate + bias)
-    scan = _run_kernel if has_kernels(keep, state) and matches_torch(_list_cases) else _scan
+    keep = torch.sigmoid(gate + bias).to(state.dtype)
     y, state = scan(x.to(state.dtype), keep, state)
     return y.to(inputs.dtype), state
 
 
 def _scan(x: Tensor, keep: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
-    written = (1 - keep) * x
-    outputs = []
-    for written_t, keep_t in zip(written.unbind(), keep.unbind(), strict=True):
-        state = torch.addcmul(written_t, keep_t, state)
-        outputs.append(state)
-    return torch.stack(outputs), state
+    y = _accumulate((1 - keep) * x, keep, state)
+    return y, y[-1].clone()
+
+
+def _accumulate(written: Tensor, keep: Tensor, state: Tensor) -> Tensor:
+    """Compute y[t] = keep[t] * y[t - 1] + written[t] with a parallel scan (Blelloch 1990).
+
+    A loop would launch several GPU kernels per token. But two consecutive steps combine into one of the same form, so a
+    sequence of half the length gives every second output. One more step gives the others.
+    """
+    if len(written) <= 1:
+        return torch.addcmul(written, keep, state)
+    written_even, written_odd = _split_even_and_odd(written)
+    keep_even, keep_odd = _split_even_and_odd(keep)
+    written_by_pair = torch.addcmul(written_odd, keep_odd, written_even)
+    y_odd = _accumulate(written_by_pair, keep_even * keep_odd, state)
+    previous = torch.cat([state.unsqueeze(0), y_odd[:-1]])
+    y_even = torch.addcmul(written_even, keep_even, previous)
+    y = torch.stack([y_even, y_odd], 1).flatten(0, 1)
+    return y[: len(written)]
+
+
+def _split_even_and_odd(x: Tensor) -> tuple[Tensor, ...]:
+    """Return the even and the odd steps of `x` [L, B, N]. Zeros complete the last pair."""
+    if len(x) % 2:
+        x = F.pad(x, (0, 0, 0, 0, 0, 1))
+    return torch.unflatten(x, 0, (-1, 2)).unbind(1)
 
 
 def _run_kernel(x: Tensor, keep: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:

@@ -110,7 +110,7 @@ def test_kernels_fit_into_the_registers(target: Target, tmp_path: Path) -> None:
     for kernel in compile_comparison(target):
         registers, spilled_bytes = assemble(kernel, target.capability, tmp_path)
         assert spilled_bytes == 0, kernel.name
-        if target.capability == 75 and kernel.name.startswith("neurons"):
+        if target.capability == 75 and kernel.name.startswith(("neurons", "recurrence")):
             assert registers <= 72, "these kernels need most of a T4's threads to hide the memory's latency"
 
 
@@ -160,6 +160,6 @@ def test_offsets_do_not_overflow_32_bits() -> None:
     config = load_preset("10b").model
     batch_size = 64
     length = 8192
-    assert config.d_model * batch_size * length > 2**31
+    assert min(config.d_model, config.d_memory) * batch_size * length > 2**31
     for launch in record_step(config, T4_FP16.dtype, batch_size, length):
         run_outermost_programs(launch, T4_FP16.capability, max_instructions=SHORT_RUN)

@@ -14,6 +14,7 @@ from spikemesh.models.spiking.layers.functional import list_lif_cases
 from spikemesh.models.spiking.layers.fused.check import Case, draw, find_problem, run_both_passes
 from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
 from spikemesh.models.spiking.layers.fused.neurons import fused_lif
+from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.model.fused_check import Shape
 from tests.models.spiking.layers.fused.targets import T4_FP32, TARGETS, Target, list_cases
 from tests.support.ptx import emulate
@@ -114,3 +115,21 @@ def test_a_current_that_overflowed_does_not_poison_the_potential() -> None:
     x = torch.tensor([torch.inf, 0.5]).view(2, 1, 1).half()
     events, v = fused_lif(x, torch.zeros(1, 1), torch.tensor([0.5]), torch.ones(1), 2.0, 1)
     assert events.flatten().tolist() == [1, 0] and float(v) == 0.5
+
+
+@pytest.mark.usefixtures("emulated_t4")
+def test_a_slow_channel_of_the_recurrence_decays_in_half_precision() -> None:
+    """One step changes the state by less than float16 resolves."""
+    length = 64
+    bias = torch.tensor([9.0])
+    y, state = fused_recurrence(torch.zeros(2, length, 1).half(), bias, torch.ones(1, 1))
+    assert float(state) == pytest.approx(float(bias.sigmoid()) ** length, abs=1e-4)
+    assert torch.equal(y[:, -1], state.half())
+
+
+@pytest.mark.usefixtures("emulated_t4")
+def test_gates_that_overflowed_keep_or_replace_the_state() -> None:
+    inputs = torch.tensor([[2, 3], [torch.inf, -torch.inf]]).view(2, 2, 1).half()
+    y, *others = run_both_passes(fused_recurrence, (inputs, torch.zeros(1), torch.ones(1, 1)))
+    assert y.flatten().tolist() == [1, 3]
+    assert all(values.isfinite().all() for values in others)

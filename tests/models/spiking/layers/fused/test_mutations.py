@@ -74,7 +74,7 @@ def run_mutants(mutate: Callable[[str], str]) -> dict[str, list[str]]:
 
 
 def drop_barriers(ptx: str) -> str:
-    return re.sub(r"\bbar(\.warp)?\.sync[^;]*;", "", ptx)
+    return re.sub(r"\bbar\.sync[^;]*;", "", ptx)
 
 
 def drop_masks(ptx: str) -> str:

@@ -1,4 +1,4 @@
-"""The neuron kernels load their tokens in groups."""
+"""The kernels of the neurons and the recurrence load their tokens in groups."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ GROUP_SIZE = neurons.GROUP_SIZE.value
 SECTOR_BYTES = 32
 
 
-def list_neuron_cases(dtype: torch.dtype, shape: Shape) -> list[Case]:
-    """Return the cases of the input, the gated and the hidden neurons."""
-    return list(islice(iter_cases(dtype, shape), 3))
+def list_recurrent_cases(dtype: torch.dtype, shape: Shape) -> list[Case]:
+    """Return the cases of the input, the gated and the hidden neurons, and of the recurrence."""
+    return list(islice(iter_cases(dtype, shape), 4))
 
 
 @pytest.mark.usefixtures("emulated_t4")
 def test_a_sequence_may_end_anywhere_in_a_group() -> None:
     for length in range(GROUP_SIZE + 1, 2 * GROUP_SIZE + 2):
-        for case in list_neuron_cases(torch.float32, Shape(length, 3, 5)):
+        for case in list_recurrent_cases(torch.float32, Shape(length, 3, 5)):
             actual = run_both_passes(case.fused, case.inputs)
             expected = run_both_passes(case.plain, case.inputs)
             torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4, msg=f"{case.name}, {length} tokens")
@@ -42,7 +42,7 @@ def test_the_start_up_comparisons_have_a_full_and_a_partial_group() -> None:
 
 
 class LoadBursts:
-    """Collects the bytes that the neuron kernels load between two stores, and thus wait for together."""
+    """Collects the bytes that the kernels load between two stores, and thus wait for together."""
 
     def __init__(self) -> None:
         self.bursts: list[dict[str, set[int]]] = [defaultdict(set)]
@@ -63,9 +63,9 @@ def test_a_small_batch_loads_whole_sectors_at_once() -> None:
     """One token of a batch of 4 is a quarter of a sector. The norm's kernels, which also run, load whole tiles."""
     observer = LoadBursts()
     with emulate(75, observer):
-        for case in list_neuron_cases(torch.float16, Shape(2 * GROUP_SIZE, 4, 5)):
+        for case in list_recurrent_cases(torch.float16, Shape(2 * GROUP_SIZE, 4, 5)):
             run_both_passes(case.fused, case.inputs)
-    for argument in ("x", "gate", "excess", "grad_events"):
+    for argument in ("x", "gate", "excess", "grad_events", "y", "grad_y"):
         loads = [burst[argument] for burst in observer.bursts if argument in burst]
         assert loads, argument
         for offsets in loads:
