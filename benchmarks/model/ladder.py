@@ -2,6 +2,8 @@
 
     tune      Tune both models on the books, with ten trials of four minutes each (90 CPU minutes).
     rungs     Train both for 15 and for 60 minutes, and report the compute multiplier (three CPU hours).
+    ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time.
+    presets   Try learning rates and context lengths on narrow versions of the large presets.
     llama     Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
     tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
 
@@ -27,6 +29,7 @@ from benchmarks.model.ladder_parts.curves import Rung, estimate_cpu_s, plot_curv
 from benchmarks.model.ladder_parts.lab import BPB, Lab, Result, prepare_process
 from benchmarks.model.ladder_parts.recipes import RUNGS_S, SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.ladder_parts.speed import report_against_llama_cpp
+from benchmarks.model.ladder_parts.studies import list_ablations, list_contexts, list_learning_rates
 from benchmarks.model.ladder_parts.tuning import find_best, tune
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -82,6 +85,32 @@ def report_curve(report: Report, runs: dict[Recipe, Result]) -> list[Rung]:
     return curve
 
 
+def run_ablation(report: Report, lab: Lab) -> None:
+    runs = climb(lab, TRANSFORMER)
+    curve = [Rung(recipe.cpu_s, result["valid"]) for recipe, result in runs.items()]
+    _, transformer, _ = runs
+    num_tokens = runs[transformer]["num_steps"] * transformer.step_tokens
+    previous_loss = runs[transformer]["valid"]
+    report.record("transformer.loss", previous_loss, BPB, note=f"validation split; {transformer.name}")
+    for name, loss in report_losses(report, lab, list_ablations(transformer, num_tokens)).items():
+        cost = estimate_cpu_s(curve, previous_loss) / estimate_cpu_s(curve, loss)
+        report.record(f"{name}.cost", cost, "times the compute", note="its change in loss, on the transformer's curve")
+        previous_loss = loss
+
+
+def run_presets(report: Report, lab: Lab) -> None:
+    report_losses(report, lab, list_learning_rates() | list_contexts())
+
+
+def report_losses(report: Report, lab: Lab, recipes: dict[str, Recipe]) -> dict[str, float]:
+    losses = {}
+    for name, result in zip(recipes, lab.map(lab.measure, list(recipes.values())), strict=True):
+        note = f"validation split; {result['num_parameters']:,} parameters; {recipes[name].name}"
+        report.record(f"{name}.loss", result["valid"], BPB, note=note)
+        losses[name] = result["valid"]
+    return losses
+
+
 def run_llama(report: Report, lab: Lab) -> None:
     our_runs, their_runs = lab.map(partial(climb, lab), [SPIKING, TRANSFORMER])
     *_, ours = our_runs
@@ -106,7 +135,14 @@ def run_tokens(report: Report, lab: Lab) -> None:
         report.record(f"vocabulary{vocab_size}", bytes_per_token, "bytes per token", note="test split")
 
 
-PARTS = {"tune": run_tune, "rungs": run_rungs, "llama": run_llama, "tokens": run_tokens}
+PARTS = {
+    "tune": run_tune,
+    "rungs": run_rungs,
+    "ablation": run_ablation,
+    "presets": run_presets,
+    "llama": run_llama,
+    "tokens": run_tokens,
+}
 
 
 def main() -> int:

@@ -20,13 +20,14 @@ from benchmarks.common import cache
 from benchmarks.common.corpora import Books, WikiText
 from benchmarks.common.report import Report
 from benchmarks.model import ladder
-from benchmarks.model.ladder_parts import lab, training, tuning
+from benchmarks.model.ladder_parts import lab, studies, training, tuning
 from benchmarks.model.ladder_parts.curves import Rung, estimate_cpu_s
 from benchmarks.model.ladder_parts.recipes import SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.ladder_parts.transformer import score_in_windows
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily, TransformerLM
 from spikemesh.lm.checks import check_family
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
+from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import DeviceModel, DevicePlan, TrainConfig, TrainingStep, stream_batches
 from spikemesh.models.spiking.inference import Runtime, score_documents
@@ -175,10 +176,45 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     assert (values["multiplier.20s"] > 1) == (values["spiking.20s.loss"] > values["transformer.20s.loss"])
     assert "CPU minutes" in (tmp_path / "ladder.svg").read_text()
 
+    ladder.run_ablation(report, cached_lab)
+    losses = [json.loads(path.read_text())["valid"] for path in (tmp_path / "ladder").glob("hybrid.*")]
+    assert len(losses) == 5
+    assert max(losses) < values["transformer.start"]
+
     (path,) = (tmp_path / "ladder").glob("spiking.20s.*")
     path.write_text(json.dumps(json.loads(path.read_text()) | {"cpu": "another CPU"}))
     with pytest.raises(SystemExit, match="cannot be compared"):
         ladder.run_rungs(report, cached_lab)
+
+
+@pytest.mark.parametrize("part", ["mixer", "context", "sparse", "events", "head"])
+def test_an_ablation_keeps_the_size_and_carries_its_state_once_the_context_is_replaced(part: str) -> None:
+    recipe = studies.list_ablations(TRANSFORMER.change(**SMALL), num_tokens=1)[part]
+    family = recipe.family_class(recipe.model)
+    model = family.build().double().requires_grad_(False)
+    rng = torch.Generator().manual_seed(0)
+    for values in model.parameters():
+        values.normal_(0, 0.5, generator=rng)
+    ours = sum(values.numel() for values in model.layers.parameters() if values.ndim == 3)
+    theirs = sum(values.numel() for values in TransformerLM(CONFIG).decoder.layers.parameters() if values.ndim == 2)
+    assert ours == pytest.approx(theirs, rel=0.01)
+
+    forward = family.prepare(model, DevicePlan(micro_batch=2))
+    tokens = torch.randint(256, (2, 12), generator=rng)
+    whole, _ = forward(tokens, None)
+    first, state = forward(tokens[:, :6], None)
+    second, _ = forward(tokens[:, 6:], state)
+    assert torch.allclose(first, whole[:, :6])
+    assert torch.allclose(second, whole[:, 6:]) == (part != "mixer")
+
+
+def test_a_narrow_model_has_the_density_depth_and_optimizer_of_its_preset() -> None:
+    for name, recipe in studies.list_learning_rates().items():
+        preset = load_preset(name.partition(".")[0])
+        assert recipe.model.density == preset.model.density
+        assert recipe.model.num_layers == preset.model.num_layers
+        assert recipe.train.optimizer == preset.train.optimizer
+    assert len({(recipe.step_tokens, recipe.num_tokens) for recipe in studies.list_contexts().values()}) == 1
 
 
 @pytest.mark.parametrize(("loss", "cpu_s"), [(2.2, 50), (2.0, 100), (1.8, 200), (1.6, 400), (1.5, 800), (1.3, 3200)])

@@ -14,13 +14,14 @@ import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
 from benchmarks.common.corpora import Books
+from benchmarks.model.ladder_parts.hybrid import HybridLM
 from benchmarks.model.ladder_parts.recipes import Recipe
 from benchmarks.model.ladder_parts.training import train
 from benchmarks.model.ladder_parts.transformer import score_in_windows
 from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.models.spiking.inference import Runtime, score_documents
-from spikemesh.models.spiking.model import read_model_file
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.units import nats_to_bits
 
@@ -49,7 +50,7 @@ class Lab:
     rerun: Rerun = None
 
     def measure(self, recipe: Recipe) -> Result:
-        """Return the losses `valid` and `test` in bits per byte, and how much the model has trained."""
+        """Return how much the model has trained, and its loss `valid` in bits per byte. A timed run also has `test`."""
         train_and_score = partial(self._train_and_score, recipe)
         return load_or_measure("ladder", recipe.name, recipe.to_dict(), train_and_score, rerun=self.rerun)
 
@@ -76,22 +77,25 @@ class Lab:
 
     def _train_and_score(self, recipe: Recipe) -> Result:
         model, totals = train(recipe, ConcatenatedText(self.books.read("train")))
-        path = self._get_path(recipe)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        model.save_pretrained(path)
-        return {
-            "valid": _score(recipe, path, self.books.read("valid")[::VALIDATION_STRIDE]),
-            "test": _score(recipe, path, self.books.read("test")),
-            "num_parameters": sum(values.numel() for values in model.parameters()),
-            **totals._asdict(),
-        }
+        result: Result = totals._asdict()
+        result["num_parameters"] = sum(values.numel() for values in model.parameters())
+        result["valid"] = _score(recipe, model, self.books.read("valid")[::VALIDATION_STRIDE])
+        if recipe.cpu_s:
+            assert not isinstance(model, HybridLM)
+            result["test"] = _score(recipe, model, self.books.read("test"))
+            self.folder.mkdir(parents=True, exist_ok=True)
+            model.save_pretrained(self._get_path(recipe))
+        return result
 
 
-def _score(recipe: Recipe, path: Path, documents: list[bytes]) -> float:
-    if recipe.kind == "spiking":
-        score = score_documents(Runtime(read_model_file(path)), documents)
-    else:  # The trained model's layers would be compiled again for each length of a window.
-        score = score_in_windows(TransformerLM.from_pretrained(path), documents, recipe.train.seq_len)
+def _score(recipe: Recipe, model: SpikingLM | TransformerLM | HybridLM, documents: list[bytes]) -> float:
+    if isinstance(model, SpikingLM):
+        score = score_documents(Runtime(model.to_weights()), documents)
+    elif isinstance(model, HybridLM) and model.config.carries_state:  # Half of this window holds any document.
+        score = score_in_windows(model, documents, window=2 * max(map(len, documents)))
+    else:
+        with torch.compiler.set_stance("force_eager"):  # Each length of a window would be compiled again.
+            score = score_in_windows(model, documents, recipe.train.seq_len)
     return round(nats_to_bits(score.total_nats / score.num_bytes), 4)
 
 

@@ -30,12 +30,14 @@ class Recipe:
         train: The batch shape and the optimizer. Its budget and its rounds are not used. A transformer attends
             within a window of `seq_len` tokens.
         cpu_s: The CPU time to train for, on one thread. The learning rate decays over this time.
+        num_tokens: If not 0, this budget replaces the CPU time.
     """
 
     family_class: type[Family]
     model: ModelConfig | TransformerConfig
     train: TrainConfig
-    cpu_s: int
+    cpu_s: int = 0
+    num_tokens: int = 0
     seed: int = 0
 
     @property
@@ -45,7 +47,12 @@ class Recipe:
     @property
     def name(self) -> str:
         digest = hashlib.sha256(json.dumps(self.to_dict(), sort_keys=True).encode()).hexdigest()
-        return f"{self.kind}.{self.cpu_s}s.{digest[:8]}"
+        budget = f"{self.num_tokens}tokens" if self.num_tokens else f"{self.cpu_s}s"
+        return f"{self.kind}.{budget}.{digest[:8]}"
+
+    @property
+    def step_tokens(self) -> int:
+        return self.train.batch_size * self.train.seq_len
 
     def change(self, **values: Any) -> Recipe:
         """Return a copy with other values for some keys of the two configs."""
@@ -84,7 +91,8 @@ class Recipe:
 
     def to_dict(self) -> dict[str, Any]:
         configs = {"model": self.model.to_dict(), "train": describe_training(self.train)}
-        return {"kind": self.kind, "cpu_s": self.cpu_s, "seed": self.seed, **configs}
+        budget = {"num_tokens": self.num_tokens} if self.num_tokens else {"cpu_s": self.cpu_s}
+        return {"kind": self.kind, **budget, "seed": self.seed, **configs}
 
 
 def _round_to_step(size: float) -> int:

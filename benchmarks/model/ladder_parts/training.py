@@ -1,4 +1,4 @@
-"""Train a recipe with the product's trainer on one thread, until its CPU time is spent."""
+"""Train a recipe with the product's trainer on one thread, until its budget is spent."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import torch
 
+from benchmarks.model.ladder_parts.hybrid import HybridLM
 from benchmarks.model.ladder_parts.recipes import Recipe
 from benchmarks.model.support.short_training import make_initial_weights
 from benchmarks.model.support.transformer_family import TransformerLM
@@ -25,7 +26,7 @@ class Totals(NamedTuple):
     num_bytes: int
 
 
-def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM, Totals]:
+def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM | HybridLM, Totals]:
     """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
     family = add_tokenizer(recipe.family_class(recipe.model), text)
     theta0 = make_initial_weights(family, text, seq_len=MAX_CALIBRATION_LENGTH, seed=recipe.seed)
@@ -33,7 +34,7 @@ def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM, Totals
     trainer.step.optimizer.in_swarm = False
     trainer.batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
     model = trainer.model
-    assert isinstance(model, SpikingLM | TransformerLM)
+    assert isinstance(model, SpikingLM | TransformerLM | HybridLM)
 
     if isinstance(model, TransformerLM):  # The spiking model has C++ kernels, so its rival is compiled too.
         torch.compiler.reset()  # After a few models of different shapes, torch would stop compiling.
@@ -46,7 +47,13 @@ def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM, Totals
     num_steps = 0
     num_bytes = 0
     start_s = time.process_time()
-    while (progress := (time.process_time() - start_s) / recipe.cpu_s) < 1:
+
+    def measure_progress() -> float:
+        if recipe.num_tokens:
+            return num_steps * recipe.step_tokens / recipe.num_tokens
+        return (time.process_time() - start_s) / recipe.cpu_s
+
+    while (progress := measure_progress()) < 1:
         num_bytes += trainer.train_step(progress).num_bytes
         num_steps += 1
     return model, Totals(num_steps, num_bytes)

@@ -7,13 +7,14 @@ from collections.abc import Iterable
 import torch
 import torch.nn.functional as F
 
+from benchmarks.model.ladder_parts.hybrid import HybridLM
 from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.scoring import Score
 from spikemesh.lm.tokenizer import END_OF_TEXT
 
 
 @torch.no_grad()
-def score_in_windows(model: TransformerLM, documents: Iterable[bytes], window: int) -> Score:
+def score_in_windows(model: TransformerLM | HybridLM, documents: Iterable[bytes], window: int) -> Score:
     """Sum the loss over every byte of each document, as `score_documents` does for a spiking model.
 
     The windows overlap by half. After a document's start, attention therefore sees at least half a window of context.
