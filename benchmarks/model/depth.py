@@ -3,7 +3,7 @@
 Both stages train on Python's standard library, on one core. Their runs are cached in benchmarks/results/depth.
 
     narrow   A model of width 48 must beat the same model with its blocks frozen. Both start from the same weights and
-             read the same batches. They read bytes, and have no gate, fast weights or copy head. 20 minutes.
+             read the same batches. They read bytes, and have no gate, memory or copy head. 20 minutes.
     preset   `1b-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
 """
 
@@ -39,9 +39,6 @@ NARROW = {
     "model.d_ff": 48,
     "model.density": 1.0,
     "model.max_event": 1,
-    # At the default rate, all 48 input neurons of a block are sometimes silent. The norm of their zero currents then
-    # multiplies the gradient by 1,000.
-    "model.block_rate": 0.3,
     "model.gate": False,
     "model.copy_length": 0,
     "train.budget_tokens": 1,  # This makes one round.
@@ -49,10 +46,10 @@ NARROW = {
     "train.warmup_steps": 10,
     "train.batch_size": 16,
     "train.seq_len": 128,
-    # These rates were chosen on 4 and 48 blocks. They are close to the best for the frozen model, too.
+    # These rates were chosen on 24 blocks. At four times the rate of the blocks' matrices, frozen blocks did better.
     "train.learning_rate": 0.04,
-    "train.lr_base_fan_in": 100,
-    "train.head_lr_mult": 1.5,
+    "train.lr_base_fan_in": 25,
+    "train.head_lr_mult": 6.0,
     "train.embedding_lr_mult": 4.0,
     "train.depth_lr_exponent": 1.0,
 }

@@ -3,7 +3,7 @@
 `nano` trains on Python's standard library for 300 steps. All figures come from held-out text, and are means over the
 seeds. The schemes are in `support/init_schemes.py`.
 
-The runs take about four minutes on one core, and are cached in benchmarks/results/init_study.
+The runs take a few minutes on one core, and are cached in benchmarks/results/init_study.
 """
 
 from __future__ import annotations

@@ -15,9 +15,11 @@ from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.tokenizer import Tokenizer
 from spikemesh.models.spiking.model import ModelConfig
 
-TEXT = TokenizedText(np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8), Tokenizer())
+# In a run of spaces, all currents are equal, so a neuron fires on all of them or on none.
+UNINDENTED = b" ".join(Path(argparse.__file__).read_bytes().split())
+TEXT = TokenizedText(np.frombuffer(UNINDENTED, np.uint8), Tokenizer())
 TOKENS = sample_batch(TEXT, seed=0, step=0, batch_size=8, seq_len=128)
-CONFIG = ModelConfig(d_model=64, d_ff=64, density=0.5, gate=False, block_rate=0.3)
+CONFIG = ModelConfig(d_model=64, d_ff=64, density=0.5, gate=False, ff_rate_init=0.3)
 
 
 def record_initial_spikes(scheme: Scheme, seed: int = 0) -> dict[str, Tensor]:
@@ -27,7 +29,7 @@ def record_initial_spikes(scheme: Scheme, seed: int = 0) -> dict[str, Tensor]:
 @pytest.mark.parametrize("scheme", Scheme)
 def test_only_calibrated_neurons_fire_at_the_target_rate(scheme: Scheme) -> None:
     rates = record_initial_spikes(scheme)["blocks.0.hidden"].mean((0, 1))
-    is_on_target = float((rates - CONFIG.block_rate).abs().max()) < 0.02
+    is_on_target = float((rates - CONFIG.ff_rate_init).abs().max()) < 0.02
     assert is_on_target == (scheme is not Scheme.UNCALIBRATED)
 
 

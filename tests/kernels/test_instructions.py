@@ -35,8 +35,8 @@ MEASURED: dict[str, tuple[float, float]] = {
     "runtime_float": (46390, 72127),
     "runtime_int4": (39600, 63482),
     "runtime_int8": (41522, 66347),
-    "fast_weights_backward": (2426, 6095),
-    "fast_weights_forward": (607, 1491),
+    "recurrence_backward": (5.718, 8.591),
+    "recurrence_forward": (5.558, 7.429),
     "accumulate": (38.808, 46.111),
     "lif_backward_feature_major": (3.411, 8.351),
     "lif_backward_graded": (3.916, 9.862),
@@ -52,11 +52,11 @@ MEASURED: dict[str, tuple[float, float]] = {
 }
 """Instructions per unit of work as (AVX2, generic), measured with GCC 12.2. The units are:
 
-- lif, conv: one neuron (or channel) and token. The `graded` cases are feature-major, and the others send binary spikes
-- fast_weights: one head and token
+- lif, conv, recurrence: one neuron (or channel) and token. The `graded` cases are feature-major, and the other neurons
+  send binary spikes
 - copy_head: one token, with a full window and a vocabulary of 1,024
-- runtime: one token, with a vocabulary of 1,024, 128 channels, 512 gated hidden neurons, 8 groups, one fast-weight
-  head and the copy head
+- runtime: one token, with a vocabulary of 1,024, 128 channels, 512 gated hidden neurons, 8 groups, 32 channels of
+  memory and the copy head
 - measure_magnitudes, select_largest, encode_and_decode_sums: one value
 - quantize, encode_positions, decode_sections, accumulate: one sent value
 - combine, scan: one coordinate of one input

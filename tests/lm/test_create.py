@@ -60,7 +60,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
-    config = load_preset("tiny", {"model.num_layers": 2, "model.fast_weight_heads": 1}).model
+    config = load_preset("tiny", {"model.num_layers": 2, "model.d_memory": 32}).model
     sample = np.random.default_rng(0).integers(0, 256, (2, 32))
     with Store.open(tmp_path) as store:
         digest = write_weights_blob(store, SpikingFamily(config), iter_initial_tensors(config, sample, seed=3))
@@ -195,7 +195,7 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
 
 @pytest.mark.parametrize(
     ("preset", "seq_len", "expected_length"),
-    [("tiny", 32, 32), ("tiny", 65_536, 256), ("25m", 256, 256), ("1b", 256, 147)],
+    [("tiny", 32, 32), ("tiny", 65_536, 256), ("25m", 256, 256), ("1b", 256, 143)],
 )
 def test_the_calibration_sample_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, preset: str, seq_len: int, expected_length: int

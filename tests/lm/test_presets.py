@@ -108,7 +108,7 @@ def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> No
     sections = [config.to_dict() for config in (tiny.model, tiny.train, tiny.outer)]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
     changed[0] |= {"merges": Tokenizer([(ord("d"), ord("e"))]).to_base64()}
-    changed[0] |= {"d_model": 40, "d_ff": 80}  # blocks need sizes that are multiples of 1 / density
+    changed[0] |= {"d_model": 40, "d_ff": 80, "d_memory": 8}  # blocks need sizes that are multiples of 1 / density
     changed[0] |= {"max_event": 7}  # the default is the largest value
     changed[1] |= {"optimizer": "muon"}
     changed[2] |= {"round_s": 30.0}

@@ -14,8 +14,8 @@
 #include "merge/combine.hpp"
 #include "spiking/conv.hpp"
 #include "spiking/copy_head.hpp"
-#include "spiking/fast_weights.hpp"
 #include "spiking/lif.hpp"
+#include "spiking/recurrence.hpp"
 #include "spiking/runtime.h"
 
 namespace driver {
@@ -28,7 +28,7 @@ using namespace spikemesh;
     X(combine) X(scan) X(select_largest) X(quantize) X(encode_positions) X(decode_sections) X(accumulate)           \
     X(count_magnitudes) X(sum_squares) X(encode_sums) X(decode_sums) X(conv_forward) X(conv_backward) X(runtime)    \
     X(lif_forward_feature_major) X(lif_backward_feature_major) X(lif_forward_time_major) X(lif_backward_time_major) \
-    X(fast_weights_forward) X(fast_weights_backward) X(copy_head_forward) X(copy_head_backward)
+    X(recurrence_forward) X(recurrence_backward) X(copy_head_forward) X(copy_head_backward)
 // clang-format on
 struct Kernels {
 #define MEMBER(name) std::decay_t<decltype(generic::name)> name;

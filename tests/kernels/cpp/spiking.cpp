@@ -77,36 +77,42 @@ Case lif_backward(const Kernels& kernels, EventScale scale, bool feature_major) 
             }};
 }
 
-// ---- fast weights ---------------------------------------------------------------------------------------------------
+// ---- gated recurrence -----------------------------------------------------------------------------------------------
 
-struct Heads {
-    static constexpr int64_t kHeads = 4;
-    FastWeightsShape shape{kSteps, kHeads};
-    Array<float> x = Random(17).normals(kSteps * kHeads * kHeadInputs, 1.0f),
-                 y = Random(18).normals(kSteps * kHeads * kHeadDim, 1.0f);
-    Array<float> grad_x = Array<float>(x.size()), state = Array<float>(kHeads * kHeadStateSize), initial_state = state;
-    Array<float> scratch = Array<float>(static_cast<size_t>(fast_weights_scratch_size(kSteps)));
+struct Memory {
+    Array<float> x = Random(17).normals(kTokens, 1.0f);
+    Array<float> keep = Array<float>(kTokens);
+    Array<float> state = Random(18).normals(kBatch, 1.0f);
+    Array<float> y = Random(19).normals(kTokens, 1.0f);
+    Array<float> grad_y = Random(20).normals(kTokens, 1.0f);
+    Array<float> grad_x = Array<float>(kTokens);
+    Array<float> grad_keep = Array<float>(kTokens);
+    Array<float> grad_state = Array<float>(kBatch);
+    Recurrence inputs{kSteps, kBatch, x.data(), keep.data(), state.data()};
+
+    Memory() {
+        Random random(22);
+        for (float& value : keep) value = random.uniform();
+    }
 };
 
-Case fast_weights_forward(const Kernels& kernels) {
-    auto h = std::make_shared<Heads>();
-    return {[=] {
-                for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
-                    kernels.fast_weights_forward(h->shape, lane, h->x.data(), h->state.data() + lane * kHeadStateSize,
-                                                 h->y.data());
-            },
-            kSteps * Heads::kHeads, [=] { print("y", h->y), print("state", h->state); }};
+Case recurrence_forward(const Kernels& kernels) {
+    auto m = std::make_shared<Memory>();
+    return {[=] { kernels.recurrence_forward(m->inputs, m->y.data()); }, kTokens, [=] { print("y", m->y); }};
 }
 
-Case fast_weights_backward(const Kernels& kernels) {
-    auto h = std::make_shared<Heads>();
+Case recurrence_backward(const Kernels& kernels) {
+    auto m = std::make_shared<Memory>();
     return {[=] {
-                for (int64_t lane = 0; lane < Heads::kHeads; ++lane)
-                    kernels.fast_weights_backward(h->shape, lane, h->x.data(), h->initial_state.data(), h->y.data(),
-                                                  h->state.data() + lane * kHeadStateSize, h->grad_x.data(),
-                                                  h->scratch.data());
+                kernels.recurrence_backward(m->inputs, m->y.data(), m->grad_y.data(), m->grad_x.data(),
+                                            m->grad_keep.data(), m->grad_state.data());
             },
-            kSteps * Heads::kHeads, [=] { print("grad_x", h->grad_x), print("grad_state", h->state); }};
+            kTokens,
+            [=] {
+                print("grad_x", m->grad_x);
+                print("grad_keep", m->grad_keep);
+                print("grad_state", m->grad_state);
+            }};
 }
 
 // ---- convolution ----------------------------------------------------------------------------------------------------
@@ -194,7 +200,7 @@ Case copy_head_backward(const Kernels& kernels) {
 
 enum Format : uint32_t { kFloat, kInt8, kInt4 };
 
-// A model file (docs/design/model-file.md) with one gated block, graded events, one fast-weight head, the copy head
+// A model file (docs/design/model-file.md) with one gated block, graded events, a recurrence, the copy head
 // and one merge. Its tensors overlap, which keeps it small.
 class ModelFile {
 public:
@@ -207,14 +213,15 @@ public:
         const Array<float> weights = Random(21).normals(kWidth * kVocabSize, 0.25f);
         std::copy(weights.begin(), weights.end(), &data_[kWeights]);
 
-        index_ = {0x6B697073, 2, format, kVocabSize, kWidth, kWidth, kHidden, 1, 4, 8, 127, 1, 1, 1, 3};
+        index_ = {0x6B697073, 3, format, kVocabSize, kWidth, kWidth, kHidden, 1, 4, 8, 127, 1, 1, kMemory, 3};
         index_.insert(index_.end(), {1, 'a' << 16 | 'b', 0});  // the tokenizer
         add_weights();                                         // the embedding
         add_tensor(kWeights);                                  // the convolution
         add_neurons(kWidth);
-        add_weights();  // w_in
-        add_weights();  // w_memory
-        add_neurons(kHidden + kHeadDim);
+        add_weights();            // w_in
+        add_weights();            // w_memory
+        add_tensor(kThresholds);  // the biases of its gates
+        add_neurons(kHidden + kMemory);
         add_weights();  // w_out
         add_tensor(kWeights);
         add_neurons(0);
@@ -228,6 +235,7 @@ public:
 private:
     static constexpr uint32_t kWidth = 128;
     static constexpr uint32_t kHidden = 512;
+    static constexpr uint32_t kMemory = 32;
     // Positions in `data_`. Its first 8 bytes are the length of the JSON header, which is 0.
     static constexpr uint32_t kIndex = 2;
     static constexpr uint32_t kScales = 1024;
@@ -274,8 +282,8 @@ void add_spiking(Cases& cases) {
     cases["lif_backward_time_major"] = [](const Kernels& kernels) { return lif_backward(kernels, kBinary, false); };
     cases["lif_forward_graded"] = [](const Kernels& kernels) { return lif_forward(kernels, kGraded, true); };
     cases["lif_backward_graded"] = [](const Kernels& kernels) { return lif_backward(kernels, kGraded, true); };
-    cases["fast_weights_forward"] = fast_weights_forward;
-    cases["fast_weights_backward"] = fast_weights_backward;
+    cases["recurrence_forward"] = recurrence_forward;
+    cases["recurrence_backward"] = recurrence_backward;
     cases["conv_forward"] = conv_forward;
     cases["conv_backward"] = conv_backward;
     cases["copy_head_forward"] = copy_head_forward;

@@ -129,7 +129,7 @@ def test_hostile_merges_are_refused(merges: str, tmp_path: Path) -> None:
 def test_largest_vocabulary_survives_a_genesis_and_a_model_file(tmp_path: Path) -> None:
     tokenizer = Tokenizer(islice(product(range(256), repeat=2), MAX_VOCAB_SIZE - BYTE_VOCAB_SIZE))
     config = ModelConfig(vocab_size=MAX_VOCAB_SIZE, merges=tokenizer.to_base64(), d_model=4, d_ff=4)
-    deepest = config.replace(num_layers=512, fast_weight_heads=1)
+    deepest = config.replace(num_layers=512, d_memory=32)
     assert read_family(decode_genesis(encode_genesis(make_run(deepest)))).config == deepest
 
     write_model_file(tmp_path / "model", make_weights(config))

@@ -213,7 +213,7 @@ def test_less_memory_never_gives_a_larger_micro_batch() -> None:
     ],
 )
 def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:
-    with pytest.raises(InsufficientMemory, match=rf"1,090,671,372 weights, of which 88,007,436 .*{message}"):
+    with pytest.raises(InsufficientMemory, match=rf"1,087,779,212 weights, of which 85,078,412 .*{message}"):
         machine.plan()
     assert machine.plan(micro_batch=1).micro_batch == 1, "the advice in the message must work"
 

@@ -13,7 +13,7 @@ from spikemesh.models.spiking.model import ModelConfig, initialize
 from tests.lm.train.reference import on_device
 from tests.support.tokenizer import make_tokenizer
 
-GOLDEN = (4.74012, 4.89414, 3.80795, 2.54015, 2.19850, 2.09774, 1.69083, 1.74055)
+GOLDEN = (4.75213, 4.91194, 3.48845, 2.25414, 2.00932, 1.77136, 1.48080, 1.46952)
 TOLERANCE = 1e-2
 """Other CPUs round differently, also during initialization, and a single changed event affects all later steps."""
 
@@ -22,7 +22,7 @@ def test_golden_loss_curve() -> None:
     code = np.frombuffer(b"".join(b"def f%d(x):\n    return x + %d\n\n" % (n, n * n) for n in range(400)), np.uint8)
     train_config = TrainConfig(batch_size=4, seq_len=32)
     tokenizer = make_tokenizer(["def", " f", "(x", "):", "\n    ", "return", " x", " +"])
-    config = ModelConfig(vocab_size=len(tokenizer), merges=tokenizer.to_base64(), d_model=32, d_ff=64)
+    config = ModelConfig(vocab_size=len(tokenizer), merges=tokenizer.to_base64(), d_model=32, d_ff=64, d_memory=16)
     text = TokenizedText(code, tokenizer)
     sample = sample_batch(text, seed=0, step=0, batch_size=8, seq_len=32)[:, :-1]
     model = initialize(config, sample, seed=0)

@@ -85,9 +85,8 @@ def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: Tra
     delta = decode_delta(update.delta, num_coordinates=len(base))
     assert len(delta.indices) == -(-len(base) // 4)
     tensors = trainer.model.config.layout.tensor_specs()
-    lr_multipliers = np.repeat(
-        [2.0 if t.name == "embedding.weight" else 1.0 for t in tensors], [t.num_coordinates for t in tensors]
-    )
+    factors = {"embedding.weight": 2.0} | {t.name: 0.1 for t in tensors if t.name.endswith(".threshold")}
+    lr_multipliers = np.repeat([factors.get(t.name, 1.0) for t in tensors], [t.num_coordinates for t in tensors])
     scores = np.abs(local_update) / lr_multipliers
     assert scores[delta.indices].min() >= np.sort(scores)[-len(delta.indices)], "top-k is relative to the learning rate"
     sent_values = delta.dequantize(-26)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from spikemesh.models.spiking.layers import compiled, conv, copy_head, fast_weights, functional
+from spikemesh.models.spiking.layers import compiled, conv, copy_head, functional, recurrence
 from spikemesh.models.spiking.layers.fused.check import draw, run_both_passes
 
 EDITS = {
@@ -17,7 +17,7 @@ EDITS = {
     "_compute_events": (functional, "floor_", "ceil_"),
     "arctan_surrogate": (functional, "square_", "abs_"),
     "_convolve": (conv, "0] * x", "0] * x.relu()"),
-    "_forward_chunk": (fast_weights, "1 + gate", "2 + gate"),
+    "_scan": (recurrence, "1 - keep", "2 - keep"),
     "raise_logits": (copy_head, "log1p", "tanh"),
 }
 
@@ -32,13 +32,13 @@ def run_layers(x: Tensor) -> dict[ModuleType, Tensor]:
     return {
         functional: functional.lif(x, None, half, half, max_event=7)[0],
         conv: conv.causal_conv(x, x[0].T, x[:1].transpose(0, 1))[0],
-        fast_weights: fast_weights.fast_weights(x, fast_weights.initial_state(x, 2, 3))[0],
+        recurrence: recurrence.gated_recurrence(x, half[::2], x[0, :, ::2])[0],
         copy_head: copy_head.CopyHead(2).to(x)(x, torch.ones(x.shape[:2], dtype=torch.int64)),
     }
 
 
 def make_input() -> Tensor:
-    return draw(torch.Generator().manual_seed(2), 6, 2, 3 * fast_weights.HEAD_INPUTS)
+    return draw(torch.Generator().manual_seed(2), 6, 2, 290)  # The copy head needs at least 257 logits.
 
 
 def test_unedited_kernels_match_in_any_mode(caplog: pytest.LogCaptureFixture) -> None:

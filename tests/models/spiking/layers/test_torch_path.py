@@ -12,13 +12,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from spikemesh.models.spiking.layers.conv import CausalConv
 from spikemesh.models.spiking.layers.copy_head import CopyHead
-from spikemesh.models.spiking.layers.fast_weights import HEAD_INPUTS, fast_weights, initial_state
 from spikemesh.models.spiking.layers.functional import lif
 from spikemesh.models.spiking.layers.norm import rms_norm
+from spikemesh.models.spiking.layers.recurrence import GatedRecurrence
 
 BATCH = 2
-HEADS = 3
-NEURONS = HEADS * HEAD_INPUTS
+NEURONS = 290
 """The copy head takes these as its vocabulary, which must have at least 257 tokens."""
 Layer = Callable[[Tensor], Tensor]
 
@@ -34,8 +33,10 @@ def run_conv(x: Tensor) -> Tensor:
     return y
 
 
-def run_fast_weights(x: Tensor) -> Tensor:
-    return fast_weights(x, initial_state(torch.zeros(1, device=x.device), BATCH, HEADS))[0]
+def run_recurrence(x: Tensor) -> Tensor:
+    memory = GatedRecurrence(NEURONS // 2).to(x.device)
+    y: Tensor = memory(x, memory.initial_state(BATCH))[0]
+    return y
 
 
 def run_copy_head(x: Tensor) -> Tensor:
@@ -65,7 +66,7 @@ def make_meta_currents(length: int) -> Tensor:
 
 
 @pytest.mark.parametrize(
-    ("layer", "max_per_step"), [(run_lif, 5), (run_conv, 0), (rms_norm, 0), (run_fast_weights, 0), (run_copy_head, 0)]
+    ("layer", "max_per_step"), [(run_lif, 5), (run_conv, 0), (rms_norm, 0), (run_recurrence, 0), (run_copy_head, 0)]
 )
 def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_per_step: int) -> None:
     """Meta tensors have no values, so any operation that would wait for a GPU raises an error."""
@@ -80,7 +81,7 @@ def test_launches_per_step_without_synchronization_or_float64(layer: Layer, max_
 
 @pytest.mark.parametrize(
     ("layer", "max_bytes_per_current"),
-    [(run_lif, 4), (rms_norm, 2), (run_fast_weights, 3), (run_copy_head, 2)],
+    [(run_lif, 4), (rms_norm, 2), (run_recurrence, 2), (run_copy_head, 2)],
 )
 def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) -> None:
     x = make_meta_currents(100)
@@ -95,7 +96,7 @@ def test_backward_pass_saves_little(layer: Layer, max_bytes_per_current: int) ->
     assert 0 < sum(sizes) < (max_bytes_per_current + 0.25) * x.numel()
 
 
-@pytest.mark.parametrize("layer", [run_lif, run_fast_weights, run_copy_head])
+@pytest.mark.parametrize("layer", [run_lif, run_recurrence, run_copy_head])
 def test_float16_is_rounded_only_at_the_output(monkeypatch: pytest.MonkeyPatch, layer: Layer) -> None:
     monkeypatch.setattr("spikemesh.models.spiking.layers.compiled.KERNEL_DEVICES", ())
     half = torch.randn(20, BATCH, NEURONS, generator=torch.Generator().manual_seed(0)).half().requires_grad_()
@@ -103,7 +104,7 @@ def test_float16_is_rounded_only_at_the_output(monkeypatch: pytest.MonkeyPatch, 
     with torch.autocast("cpu", torch.float16):
         actual = layer(half)
     expected = layer(full)
-    assert actual.dtype == (torch.float16 if layer in (run_lif, run_fast_weights) else torch.float32)
+    assert actual.dtype == (torch.float16 if layer in (run_lif, run_recurrence) else torch.float32)
     assert expected.any() and torch.equal(actual, expected.to(actual.dtype))
     (actual.sum() + expected.sum()).backward()  # type: ignore[no-untyped-call]
     if full.grad is not None:

@@ -90,6 +90,7 @@ def test_config_is_displayed_without_its_merges() -> None:
         {"vocab_size": 258, "merges": 7},
         {"embedding_divisor": 0},
         {"embedding_divisor": 3},
+        {"d_memory": -4},
         {"max_event": 0},
         {"max_event": 128},
         {"gate": 1},
@@ -101,19 +102,18 @@ def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
         ModelConfig.from_dict(values)
 
 
-@pytest.mark.parametrize("num_heads", [1, 2, 3, 6, 8])
-def test_fast_weight_head_lies_within_one_group(num_heads: int) -> None:
-    layout = FULL_CONFIG.replace(fast_weight_heads=num_heads).layout
-    assert layout.matrices["blocks.0.w_memory.weight"].fan_out % 97 == 0
-
-
 def test_only_trainable_parameters_count_toward_the_size_limit() -> None:
     with pytest.raises(ValueError, match=r"has \d+ parameters, more than"):
         load_preset("10b", {"model.density": 0.25})
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"), [({"density": 0.07}, "density must be one of"), ({"d_ff": 66}, "multiples of 4")]
+    ("changes", "message"),
+    [
+        ({"density": 0.07}, "density must be one of"),
+        ({"d_ff": 66}, "multiples of 4"),
+        ({"d_memory": 6}, "multiples of 4"),
+    ],
 )
 def test_sizes_that_do_not_split_into_groups_are_rejected(changes: dict[str, float], message: str) -> None:
     with pytest.raises(ValueError, match=message):

@@ -50,11 +50,15 @@ def measure_relative_drift(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> f
 
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_every_neuron_fires_at_the_target_rate(variant: str, tokens: npt.NDArray[np.int64]) -> None:
-    config = VARIANTS[variant].replace(block_rate=0.15, head_rate=0.3)
+    config = VARIANTS[variant].replace(ff_rate_init=0.15, rate_init=0.3)
+    if config.conv_size == 1:  # A neuron then fires on all spaces or on none, and they are much of the text.
+        tokens = np.random.default_rng(0).integers(256, size=tokens.shape)
     for name, events in record_events(initialize(config, tokens, seed=3), tokens).items():
-        target = config.head_rate if name == "head.input" else config.block_rate
         rates = events.sign().mean((0, 1))
-        assert float(rates.mean()) == pytest.approx(target, abs=0.01), name
+        target = torch.full_like(rates, config.rate_init)
+        if name.endswith(".hidden"):
+            target[: config.d_ff] = config.ff_rate_init
+        assert float((rates - target).mean()) == pytest.approx(0, abs=0.01), name
         assert float((rates - target).abs().max()) < 0.1, name
 
 

@@ -23,7 +23,7 @@ def test_layout_matches_the_module(variant: str) -> None:
 
 def test_shuffles_are_golden() -> None:
     """Model files do not store the shuffles, so a change here would break every saved model and every run."""
-    layout = FULL_CONFIG.replace(d_model=24, d_ff=8, fast_weight_heads=1, shuffle_seed=5).layout
+    layout = FULL_CONFIG.replace(d_model=24, d_ff=8, d_memory=32, shuffle_seed=5).layout
     starts = {name: layout.get_permutation(matrix)[:8].tolist() for name, matrix in layout.matrices.items()}
     assert starts == {
         "blocks.0.w_in.weight": [1, 17, 18, 21, 16, 22, 11, 7],

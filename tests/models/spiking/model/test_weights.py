@@ -43,8 +43,7 @@ def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -
     other = ModelWeights(config.replace(shuffle_seed=1), weights.tensors).to_dense()
     for name, matrix in config.layout.matrices.items():
         assert (dense[name].sum(1) == matrix.fan_in).all()
-        # Two fast-weight heads make at most two groups.
-        assert dense[name].mean() == {Role.HEAD: 1, Role.MEMORY: 0.5}.get(matrix.role, 0.25)
+        assert dense[name].mean() == (1 if matrix.role is Role.HEAD else 0.25)
         assert np.array_equal(dense[name], other[name]) == (matrix.role is Role.HEAD)
     matrices = [dense[name].ravel() for name in config.layout.matrices]
     assert config.layout.density == pytest.approx(np.concatenate(matrices).mean())
