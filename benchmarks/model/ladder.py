@@ -4,7 +4,8 @@
     rungs     Train both for 15 and for 60 minutes, and report the compute multiplier (three CPU hours).
     ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time.
     presets   Try learning rates and context lengths on narrow versions of the large presets.
-    llama     Time the one-hour model against the transformer in llama.cpp. The first run compiles llama.cpp.
+    llama     Time the one-hour model against a transformer of equal loss in llama.cpp, which the first run compiles.
+              If llama-bench is on the PATH, it checks our timer. It must be a native build too.
     tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
 
 A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time, so it
@@ -17,6 +18,7 @@ in --models. An interrupted run starts again from the beginning. docs/design/lad
 from __future__ import annotations
 
 import argparse
+import shutil
 from functools import cache, partial
 from pathlib import Path
 from typing import get_args
@@ -114,15 +116,14 @@ def report_losses(report: Report, lab: Lab, recipes: dict[str, Recipe]) -> dict[
 def run_llama(report: Report, lab: Lab) -> None:
     our_runs, their_runs = lab.map(partial(climb, lab), [SPIKING, TRANSFORMER])
     *_, ours = our_runs
-    *_, theirs = their_runs
     report_against_llama_cpp(
         report,
         lab.find_model(ours),
-        lab.find_model(theirs),
+        {lab.find_model(recipe): recipe.train.seq_len for recipe in their_runs},
         lab.books.read("test"),
         lab.folder,
-        window=theirs.train.seq_len,
         num_turns=report.arguments.turns,
+        llama_bench=shutil.which("llama-bench"),
     )
 
 

@@ -9,13 +9,18 @@ import numpy as np
 import pytest
 import torch
 from gguf import GGMLQuantizationType as GGMLType
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils.flop_counter import FlopCounterMode
 
+from benchmarks.common.report import Report
 from benchmarks.edge.parts.bandwidth import LOOPS
 from benchmarks.edge.parts.shipped import CHUNK_TOKENS, score_in_runtime, score_in_torch
 from benchmarks.edge.parts.timing import build_runtime_timer, build_timer, compute_text_speeds, start_timer
+from benchmarks.model.ladder_parts.curves import Point, estimate_cost
 from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.ladder_parts.llama_cpp import require_vector_instructions
-from benchmarks.model.ladder_parts.speed import Point, choose_fastest
+from benchmarks.model.ladder_parts.speed import Contender, measure_memory, report_gains
+from benchmarks.model.ladder_parts.transformer import count_multiply_adds
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
@@ -33,18 +38,40 @@ def model() -> SpikingLM:
     return initialize(config, TOKENS[None], seed=0)
 
 
-@pytest.mark.parametrize(
-    ("our_loss", "rival"), [(1.9, "fastest"), (1.7, "fast"), (1.69, "best"), (1.6, "best"), (1.5, "best")]
-)
-def test_the_rival_is_the_fastest_file_that_is_as_good_or_else_the_best(our_loss: float, rival: str) -> None:
-    theirs = [
-        Point("slow", 1.65, [1]),
-        Point("equal_but_slower", 1.6, [1]),
-        Point("best", 1.6, [2, 2, 100]),
-        Point("fast", 1.7, [3]),
-        Point("fastest", 1.8, [4]),
-    ]
-    assert choose_fastest(theirs, our_loss).name == rival
+@pytest.mark.parametrize(("loss", "cost"), [(1.3, 16), (1.4, 16), (1.45, 8), (1.5, 4), (1.7, 2), (1.9, 1), (1.95, 1)])
+def test_the_cost_of_a_loss_is_interpolated_between_the_cheapest_models(loss: float, cost: float) -> None:
+    cheap = [Point(1.4, 16), Point(1.5, 4), Point(1.9, 1)]
+    wasteful = [Point(1.4, 20), Point(1.7, 3), Point(2.0, 5)]
+    assert estimate_cost(wasteful + cheap, loss) == pytest.approx(cost)
+
+
+def test_a_model_that_is_worse_than_all_rivals_is_not_compared() -> None:
+    with pytest.raises(ValueError, match="add a smaller one"):
+        estimate_cost([Point(1.4, 16), Point(1.5, 4)], 1.51)
+
+
+def test_being_twice_as_fast_as_a_better_transformer_misses_the_target() -> None:
+    report = Report(__file__, arguments=[], silent=True)
+    theirs = [Contender("large", 128, {}, 1.4, {"time": 9}), Contender("small", 64, {}, 1.6, {"time": 1})]
+    report_gains(report, Contender("ours", 128, {}, 1.5, {"time": 2}), theirs)
+    assert [line["value"] for line in report.lines] == [1.5]
+    assert report.finish() == 1
+
+
+def test_the_transformers_multiply_adds_are_those_that_torch_counts() -> None:
+    model = Transformer(SHAPE)
+    length = 10
+    # This backend computes the masked products too, so every token has the whole context.
+    with sdpa_kernel(SDPBackend.MATH), FlopCounterMode(display=False) as counter:
+        model(torch.arange(length)[None])
+    assert counter.get_total_flops() == 2 * length * count_multiply_adds(model, length)
+
+
+def test_the_memory_is_that_of_the_timed_program(tmp_path: Path) -> None:
+    program = build_timer("scattered", tmp_path)
+    tokens = TOKENIZER.encode(TEXT)
+    small, large = (measure_memory([program, str(size), "4096"], tokens, 96) for size in (1 << 20, 9 << 20))
+    assert large - small == pytest.approx(8 << 20, rel=0.3)
 
 
 def test_a_build_without_the_cpus_vector_instructions_is_refused() -> None:

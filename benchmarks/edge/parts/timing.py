@@ -20,6 +20,7 @@ import numpy.typing as npt
 from benchmarks import ROOT
 from benchmarks.common.report import Report, Spread
 from spikemesh.lm.tokenizer import Tokenizer, Tokens
+from spikemesh.utils.system.memory import measure_rss_bytes
 
 TIMERS = Path(__file__).parents[1] / "timers"
 RUNTIME = ROOT / "runtime"
@@ -82,6 +83,10 @@ class Timer:
         if len(reply) < reply_size:
             raise RuntimeError(f"{self._process.args} has stopped. Its message is above")
         return Turn(tokens[num_untimed:], *REPLY.unpack_from(reply), np.frombuffer(reply[REPLY.size :], np.float32))
+
+    def measure_resident_bytes(self) -> int:
+        """Return the program's resident memory, including its code and its mapped files."""
+        return measure_rss_bytes(self._process.pid)
 
 
 @contextmanager

@@ -1,10 +1,10 @@
-"""Curves of the loss against compute: read the compute for a loss from them, and plot them."""
+"""Curves of the loss against a cost, such as compute: read the cost of a loss from them, and plot them."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +34,32 @@ def estimate_cpu_s(curve: Sequence[Rung], loss: float) -> float:
         if fraction <= 1:
             break
     return shorter.cpu_s * math.pow(longer.cpu_s / shorter.cpu_s, fraction)
+
+
+class Point(NamedTuple):
+    """A model's loss, and a cost of running it."""
+
+    loss: float
+    cost: float
+
+
+def estimate_cost(points: Sequence[Point], loss: float) -> float:
+    """Return the lowest cost of reaching `loss`, interpolating the cost's logarithm between any two of the models.
+
+    If no model is that good, the best one stands in, which understates the cost.
+
+    Raises:
+        ValueError: All models are better, so a smaller one than any of them would do.
+    """
+    if all(point.loss < loss for point in points):
+        raise ValueError(f"all models have a lower loss than {loss:.3f}, so add a smaller one: {points}")
+    loss = max(loss, min(point.loss for point in points))
+    costs = [point.cost for point in points if point.loss <= loss]
+    for better, worse in product(points, points):
+        if better.loss < loss < worse.loss:
+            fraction = (worse.loss - loss) / (worse.loss - better.loss)
+            costs.append(worse.cost * math.pow(better.cost / worse.cost, fraction))
+    return min(costs)
 
 
 def plot_curves(curves: Mapping[str, Sequence[Rung]], path: Path) -> None:

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from benchmarks.model.support.baselines import ROPE_BASE, Shape, Transformer
 
-OUTER_MATRICES = ("token_embd.weight", "output.weight")
-"""These keep 8 bits in a 4-bit file, as ours do. llama.cpp's own quantizer also exempts the output layer."""
+EMBEDDING = "token_embd.weight"
+"""It keeps 8 bits in a 4-bit file, because that costs no time. The output layer would be slower with 8 bits."""
 
 
 class _Source(NamedTuple):
@@ -29,7 +29,7 @@ class _Source(NamedTuple):
 
 
 def write_gguf(path: Path, model: Transformer, ggml_type: GGMLType, *, context_length: int) -> None:
-    """Write `model` with its layers' matrices in `ggml_type`. The file has no tokenizer."""
+    """Write `model` with its matrices in `ggml_type`. The file has no tokenizer."""
     shape = model.shape
     writer = gguf.GGUFWriter(path, "qwen3")
     writer.add_tokenizer_model("none")
@@ -65,14 +65,14 @@ def read_gguf(path: Path, shape: Shape) -> Transformer:
 def _choose_type(source: _Source, ggml_type: GGMLType) -> GGMLType:
     if source.parameter.ndim == 1:
         return GGMLType.F32
-    if source.name in OUTER_MATRICES and ggml_type is GGMLType.Q4_0:
+    if source.name == EMBEDDING and ggml_type is GGMLType.Q4_0:
         return GGMLType.Q8_0
     return ggml_type
 
 
 def _iter_sources(model: Transformer) -> Iterator[_Source]:
     shape = model.shape
-    yield _Source("token_embd.weight", model.embedding.weight)
+    yield _Source(EMBEDDING, model.embedding.weight)
     for index, layer in enumerate(model.layers):
         yield _Source(f"blk.{index}.attn_norm.weight", layer.attention_norm.weight)
         yield _Source(f"blk.{index}.attn_qkv.weight", layer.qkv.weight)

@@ -1,15 +1,18 @@
-"""Compile llama.cpp for this CPU, and check that it uses the CPU's vector instructions."""
+"""Compile llama.cpp for this CPU, and check that neither the build nor our timer slows it down."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Collection
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import numpy as np
+
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_compiled_package
-from benchmarks.edge.parts.timing import build_timer
+from benchmarks.edge.parts.timing import Command, build_timer, start_timer
 from spikemesh.utils.system.linux import read_proc
 
 PACKAGE = "llama-cpp-python==0.3.38"
@@ -45,19 +48,27 @@ class Settings(NamedTuple):
     key_type: str
     value_type: str
 
+    def to_command(self, program: Path, path: Path, context_length: int) -> Command:
+        return [program, path, *self, str(context_length)]
+
     def describe(self) -> str:
         return f"flash attention {self.flash_attention}, keys in {self.key_type}, values in {self.value_type}"
 
 
 EXACT_SETTINGS = Settings("off", "f32", "f32")
+DEFAULT_SETTINGS = Settings("on", "f16", "f16")
+SMALLEST_SETTINGS = Settings("on", "q8_0", "q8_0")
 ALL_SETTINGS = (
     EXACT_SETTINGS,
     Settings("off", "f16", "f16"),
     Settings("off", "q8_0", "f16"),  # Quantized values need flash attention.
     Settings("on", "f32", "f32"),
-    Settings("on", "f16", "f16"),
-    Settings("on", "q8_0", "q8_0"),
+    DEFAULT_SETTINGS,
+    SMALLEST_SETTINGS,
 )
+
+BENCH_TOKENS = 8
+BENCH_REPEATS = 50
 
 
 def build_llama_timer(folder: Path) -> Path:
@@ -86,3 +97,17 @@ def require_vector_instructions(system_info: str, cpu_flags: Collection[str]) ->
             f"llama.cpp was built without {', '.join(missing)}, which this CPU has, so a comparison would be unfair. "
             f"Delete {ENVIRONMENT} to compile it again. Its system info is: {system_info}"
         )
+
+
+def compare_with_llama_bench(llama_bench: str, program: Path, path: Path, depth: int) -> float:
+    """Return a file's speed in our timer over that in llama.cpp's own, after `depth` tokens of context.
+
+    llama-bench counts wall time. So this compares the fastest of many short turns, which nothing has interrupted.
+    """
+    options = f"--threads 1 --n-gpu-layers 0 --flash-attn 1 --output json --repetitions {BENCH_REPEATS}"
+    lengths = f"--n-prompt 0 --n-depth {depth} --n-gen {BENCH_TOKENS}"
+    (result,) = json.loads(subprocess.check_output([llama_bench, "--model", path, *options.split(), *lengths.split()]))
+    tokens = np.arange(depth + BENCH_TOKENS)
+    with start_timer(DEFAULT_SETTINGS.to_command(program, path, len(tokens))) as timer:
+        speed = max(timer.take_turn(tokens, num_untimed=depth).steps_per_s for _ in range(BENCH_REPEATS))
+    return speed / float(max(result["samples_ts"]))

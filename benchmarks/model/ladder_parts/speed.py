@@ -1,14 +1,14 @@
-"""Time a trained spiking model in the C runtime against the transformer in llama.cpp.
+"""Compare the speed, memory and operations of a spiking model in the C runtime with a transformer's in llama.cpp.
 
-All programs take turns on one core. They read test text one token at a time and compute all logits, without sampling.
+"How speeds are compared" in docs/design/ladder.md explains the method.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -16,30 +16,24 @@ from gguf import GGMLQuantizationType as GGMLType
 
 from benchmarks.common.report import Report, Spread
 from benchmarks.edge.parts.shipped import score_in_runtime
-from benchmarks.edge.parts.timing import (
-    Command,
-    Turn,
-    build_runtime_timer,
-    compute_text_speeds,
-    report_speed,
-    split_tokens,
-    start_timer,
-    start_timers,
-)
+from benchmarks.edge.parts.timing import Command, build_runtime_timer, split_tokens, start_timer, start_timers
 from benchmarks.model.ladder_parts import llama_cpp
+from benchmarks.model.ladder_parts.curves import Point, estimate_cost
 from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.ladder_parts.lab import BPB
-from benchmarks.model.ladder_parts.transformer import score_in_windows
+from benchmarks.model.ladder_parts.transformer import count_multiply_adds, score_in_windows
 from benchmarks.model.support.baselines import Transformer
 from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.tokenizer import Tokens
+from spikemesh.models.spiking.inference import Runtime
+from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.model import read_model_file, write_model_file
+from spikemesh.models.spiking.size import count_operations
 from spikemesh.utils.units import nats_to_bits
 
 TARGET_SPEEDUP = 2.0
-
-WARM_UP_BYTES = 8192
-"""Our models read this much untimed text first. It fills the copy head's window, which is then as slow as it gets."""
+MEMORY_TOKENS = 4096
+TIMER_TOLERANCE = 0.1
 
 EXACT_TOLERANCE = 1e-3
 ROUNDED_TOLERANCE = 0.05
@@ -47,103 +41,176 @@ ROUNDED_TOLERANCE = 0.05
 NUM_CHECKED_WINDOWS = 8
 
 
-@dataclass(frozen=True)
-class Point:
-    """A model file's test loss in bits per byte, and its bytes per second in each turn."""
+class Sample(NamedTuple):
+    """The test text. All models have the same tokenizer."""
+
+    documents: Sequence[bytes]
+    tokens: Tokens
+    bytes_per_token: float
+
+
+@dataclass
+class Contender:
+    """A quantized model file, and what has been measured of it.
+
+    Attributes:
+        window: The tokens per turn. Only the second half is timed, where a transformer has a scored token's context.
+        commands: The ways to run the file, by their descriptions. The fastest counts.
+        loss: In bits per byte.
+        costs: Its "memory" and "file" in bytes, and its "operations" and "time" in seconds per byte of text.
+    """
 
     name: str
+    window: int
+    commands: dict[str, Command]
     loss: float
-    speeds: Sequence[float]
-
-
-def choose_fastest(points: Sequence[Point], max_loss: float) -> Point:
-    """Return the fastest file whose loss is at most `max_loss`, or else the one with the lowest loss."""
-    max_loss = max(max_loss, min(point.loss for point in points))
-    return max((point for point in points if point.loss <= max_loss), key=lambda point: median(point.speeds))
+    costs: dict[str, float]
 
 
 def report_against_llama_cpp(
     report: Report,
     our_path: Path,
-    their_path: Path,
+    their_windows: Mapping[Path, int],
     documents: Sequence[bytes],
     folder: Path,
     *,
-    window: int,
     num_turns: int,
+    llama_bench: str | None,
 ) -> None:
-    """Compare a spiking model with a transformer that has the same tokenizer, both in 8 and in 4 bits.
+    """Compare a spiking model with transformers of several sizes, all in 8 and in 4 bits.
 
-    A turn reads one window of the transformer. Only its second half is timed, which has the context of a scored token.
+    `their_windows` maps the file of each transformer to the window that it was trained with.
     """
+    text = b"\n\n".join(documents)
+    tokens = read_model_file(our_path).config.tokenizer.encode(text)
+    sample = Sample(documents, tokens, len(text) / len(tokens))
+    longest_window = max(their_windows.values())
+    pieces = split_tokens(tokens, num_pieces=num_turns + COPY_WINDOW // longest_window, length=longest_window)
+
+    our_program = build_runtime_timer(folder)
     their_program = llama_cpp.build_llama_timer(folder)
     system_info = llama_cpp.read_system_info(their_program)
     llama_cpp.require_vector_instructions(system_info, llama_cpp.read_cpu_flags())
     report.record("llama_cpp", llama_cpp.PACKAGE, "package", note=system_info)
 
-    model = TransformerLM.from_pretrained(their_path)
-    shape = model.decoder.shape
-    tokenizer = model.config.tokenizer
-    text = b"\n\n".join(documents)
-    windows = split_tokens(tokenizer.encode(text), num_pieces=num_turns, length=window)
-    our_files = {name: _quantize(our_path, name) for name in ("int8", "int4")}
-    their_files = {name: their_path.with_suffix(f".{name}.gguf") for name in ("F32", "Q8_0", "Q4_0")}
-    for name, path in their_files.items():
-        write_gguf(path, model.decoder, GGMLType[name], context_length=window)
-    command = [their_program, their_files.pop("F32"), *llama_cpp.EXACT_SETTINGS]
-    error = measure_logit_error(command, model.decoder, windows)
-    _report_logit_error(report, "transformer.F32", error, EXACT_TOLERANCE)
-
-    our_program = build_runtime_timer(folder)
-    commands: dict[tuple[str, llama_cpp.Settings | None], Command] = {}
-    for name, path in our_files.items():
-        commands[name, None] = [our_program, path]
-    for name, path in their_files.items():
-        commands |= {(name, settings): [their_program, path, *settings] for settings in llama_cpp.ALL_SETTINGS}
-    turns: dict[tuple[str, llama_cpp.Settings | None], list[Turn]] = {key: [] for key in commands}
-    with start_timers(commands) as timers:
-        for name in our_files:
-            timers[name, None].take_turn(tokenizer.encode(text[-WARM_UP_BYTES:]))
-        for tokens in windows:
-            for key, timer in timers.items():
-                turns[key].append(timer.take_turn(tokens, num_untimed=window // 2))
-
     theirs = []
-    for name, path in their_files.items():
-        speeds = {each: compute_text_speeds(turns[name, each], tokenizer) for each in llama_cpp.ALL_SETTINGS}
-        settings = max(speeds, key=lambda each: median(speeds[each]))
-        label = f"transformer.{name}"
-        note = f"without the copy head; {window // 2} to {window} tokens of context; {settings.describe()}"
-        report_speed(report, f"{label}.", turns[name, settings], tokenizer, note=note)
-        model.decoder = read_gguf(path, shape)
-        error = measure_logit_error(commands[name, settings], model.decoder, windows)
-        _report_logit_error(report, label, error, ROUNDED_TOLERANCE)
-        score = score_in_windows(model, documents, window)
+    for path, window in their_windows.items():
+        theirs += _measure_transformer(report, their_program, path, window, sample, llama_bench)
+    ours = _measure_spiking_model(report, our_program, our_path, longest_window, sample)
+    _measure_times(report, ours + theirs, pieces, num_turns, sample.bytes_per_token)
+    for contender in ours:
+        report_gains(report, contender, theirs)
+
+
+def report_gains(report: Report, ours: Contender, theirs: Sequence[Contender]) -> None:
+    """Report each cost of a transformer that has our loss, divided by our cost."""
+    for kind, our_cost in ours.costs.items():
+        points = [Point(each.loss, each.costs[kind]) for each in theirs]
+        gain = estimate_cost(points, ours.loss) / our_cost
+        lowest_gain = min(point.cost for point in points) / our_cost
+        note = f"at {ours.loss:.3f} bits per byte; {lowest_gain:.2f} for the cheapest transformer, whatever its loss"
+        target = TARGET_SPEEDUP if kind == "time" else None
+        report.at_least(f"{ours.name}.{kind}_gain", gain, "the transformer's over ours", target=target, note=note)
+
+
+def _measure_spiking_model(report: Report, program: Path, source: Path, window: int, sample: Sample) -> list[Contender]:
+    contenders = []
+    for weight_format in ("int8", "int4"):
+        path = source.with_suffix(f".{weight_format}.safetensors")
+        name = f"spiking.{weight_format}"
+        weights = read_model_file(source).quantize(weight_format)
+        write_model_file(path, weights)
+        loss = score_in_runtime(path, sample.documents)
+        report.record(f"{name}.loss", loss, BPB, note=f"in the C runtime; {source.stem}")
+
+        session = Runtime(weights).new_session()
+        session.feed(sample.tokens)
+        counts = count_operations(weights.config, session.rates())
+        operations = sum(counts) / sample.bytes_per_token
+        used_fraction = counts.synaptic_events / weights.config.layout.num_synapses
+        note = f"all kinds; a token's events reach {used_fraction:.0%} of the synapses, with a multiply-add each"
+        report.record(f"{name}.operations", operations, "per byte", note=note)
+
+        memory = measure_memory([program, path], sample.tokens, window)
+        report.record(f"{name}.memory", memory, "bytes", note=f"the process; the file has {path.stat().st_size:,}")
+        costs = {"operations": operations, "memory": memory, "file": path.stat().st_size}
+        contenders.append(Contender(name, window, {"with the copy head": [program, path]}, loss, costs))
+    return contenders
+
+
+def _measure_transformer(
+    report: Report, program: Path, source: Path, window: int, sample: Sample, llama_bench: str | None
+) -> list[Contender]:
+    model = TransformerLM.from_pretrained(source)
+    decoder = model.decoder
+    windows = split_tokens(sample.tokens, num_pieces=NUM_CHECKED_WINDOWS, length=window)
+    path = source.with_suffix(".F32.gguf")
+    write_gguf(path, decoder, GGMLType.F32, context_length=window)
+    error = _measure_logit_error(llama_cpp.EXACT_SETTINGS.to_command(program, path, window), decoder, windows)
+    _report_logit_error(report, path.stem, error, EXACT_TOLERANCE)
+
+    mean_context = 3 * window // 4
+    operations = count_multiply_adds(decoder, mean_context) / sample.bytes_per_token
+    note = f"only the multiply-adds of its matrices, and of attention to {mean_context} tokens"
+    report.record(f"{source.stem}.operations", operations, "per byte", note=note)
+
+    contenders = []
+    for ggml_type in (GGMLType.Q8_0, GGMLType.Q4_0):
+        path = source.with_suffix(f".{ggml_type.name}.gguf")
+        name = path.stem
+        write_gguf(path, decoder, ggml_type, context_length=window)
+        model.decoder = read_gguf(path, decoder.shape)
+        commands = {each.describe(): each.to_command(program, path, window) for each in llama_cpp.ALL_SETTINGS}
+        error = max(_measure_logit_error(command, model.decoder, windows) for command in commands.values())
+        _report_logit_error(report, name, error, ROUNDED_TOLERANCE)
+        if llama_bench:
+            ratio = llama_cpp.compare_with_llama_bench(llama_bench, program, path, mean_context)
+            note = f"our timer measures {ratio:.2f} times the speed of llama-bench, which must be a native build too"
+            report.at_most(f"{name}.timer_error", abs(ratio - 1), "of the speed", target=TIMER_TOLERANCE, note=note)
+
+        score = score_in_windows(model, sample.documents, window)
         loss = nats_to_bits(score.total_nats / score.num_bytes)
-        report.record(f"{label}.loss", loss, BPB, note="dequantized in torch, with the copy head")
-        theirs.append(Point(label, loss, speeds[settings]))
+        report.record(f"{name}.loss", loss, BPB, note="dequantized in torch, with the copy head")
 
-    for name, path in our_files.items():
-        ours = _report_our_file(report, f"spiking.{name}", path, turns[name, None], documents)
-        rival = choose_fastest(theirs, ours.loss)
-        note = f"against {rival.name}, whose loss is {rival.loss:.3f} bits per byte where ours is {ours.loss:.3f}"
-        speedup = Spread.from_ratios(ours.speeds, rival.speeds)
-        report.at_least(f"{ours.name}.speedup", speedup, "times as fast", target=TARGET_SPEEDUP, note=note)
-
-
-def _quantize(path: Path, weight_format: str) -> Path:
-    """Write a quantized copy next to a spiking model's file, and return its path."""
-    copy = path.with_suffix(f".{weight_format}.safetensors")
-    write_model_file(copy, read_model_file(path).quantize(weight_format))
-    return copy
+        memory = {}
+        for label, length in {"memory": window, "full_cache_memory": MEMORY_TOKENS}.items():
+            command = llama_cpp.SMALLEST_SETTINGS.to_command(program, path, length)
+            memory[length] = measure_memory(command, sample.tokens, length)
+            note = f"the process, with a window of {length:,} tokens; the file has {path.stat().st_size:,}"
+            report.record(f"{name}.{label}", memory[length], "bytes", note=note)
+        costs = {"operations": operations, "memory": memory[window], "file": path.stat().st_size}
+        contenders.append(Contender(name, window, commands, loss, costs))
+    return contenders
 
 
-def _report_our_file(report: Report, name: str, path: Path, turns: Sequence[Turn], documents: Sequence[bytes]) -> Point:
-    tokenizer = read_model_file(path).config.tokenizer
-    report_speed(report, f"{name}.", turns, tokenizer, note="with the copy head")
-    loss = score_in_runtime(path, documents)
-    report.record(f"{name}.loss", loss, BPB, note="the quantized file in the C runtime")
-    return Point(name, loss, compute_text_speeds(turns, tokenizer))
+def _measure_times(
+    report: Report, contenders: Sequence[Contender], pieces: Sequence[Tokens], num_turns: int, bytes_per_token: float
+) -> None:
+    """Add the time to each contender's costs. The pieces before the last `num_turns` fill the copy head's window."""
+    commands = {(each.name, way): command for each in contenders for way, command in each.commands.items()}
+    speeds: dict[tuple[str, str], list[float]] = {key: [] for key in commands}
+    with start_timers(commands) as timers:
+        for tokens in pieces:
+            for each in contenders:
+                for way in each.commands:
+                    turn = timers[each.name, way].take_turn(tokens[: each.window], num_untimed=each.window // 2)
+                    speeds[each.name, way].append(turn.steps_per_s * bytes_per_token)
+
+    for each in contenders:
+        spreads = {way: Spread.from_values(speeds[each.name, way][-num_turns:]) for way in each.commands}
+        way, speed = max(spreads.items(), key=lambda item: item[1].median)
+        note = f"{speed.median / bytes_per_token:,.0f} tokens/s; {way}"
+        report.record(f"{each.name}.speed", speed, "bytes/s", note=note)
+        each.costs["time"] = 1 / speed.median
+
+
+def measure_memory(command: Command, tokens: Tokens, window: int) -> int:
+    """Return the resident bytes of a program that has read `MEMORY_TOKENS` tokens, one window after another."""
+    (tokens,) = split_tokens(tokens, num_pieces=1, length=MEMORY_TOKENS)
+    with start_timer(command) as timer:
+        for start in range(0, MEMORY_TOKENS, window):
+            timer.take_turn(tokens[start : start + window])
+        return timer.measure_resident_bytes()
 
 
 def _report_logit_error(report: Report, name: str, error: float, tolerance: float) -> None:
@@ -152,10 +219,9 @@ def _report_logit_error(report: Report, name: str, error: float, tolerance: floa
 
 
 @torch.no_grad()
-def measure_logit_error(command: Command, model: Transformer, windows: Sequence[Tokens]) -> float:
+def _measure_logit_error(command: Command, model: Transformer, windows: Sequence[Tokens]) -> float:
     """Return the root mean square error of a program's last logits, relative to the spread of those of `model`."""
-    tokens = np.stack(windows[:NUM_CHECKED_WINDOWS])
     with start_timer(command) as timer:
-        logits = np.stack([timer.take_turn(row, num_logits=model.shape.vocab_size).last_logits for row in tokens])
-    expected = model(torch.from_numpy(tokens))[:, -1].numpy()
+        logits = np.stack([timer.take_turn(row, num_logits=model.shape.vocab_size).last_logits for row in windows])
+    expected = model(torch.from_numpy(np.stack(windows)))[:, -1].numpy()
     return float(np.sqrt(np.mean((logits - expected) ** 2)) / expected.std())

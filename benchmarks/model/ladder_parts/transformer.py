@@ -1,4 +1,4 @@
-"""Score the transformer on whole documents, with more context than `spikemesh eval` would give it."""
+"""Count the transformer's work, and score it on whole documents with more context than `spikemesh eval` gives."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 
 from benchmarks.model.ladder_parts.hybrid import HybridLM
+from benchmarks.model.support.baselines import Transformer
 from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.scoring import Score
 from spikemesh.lm.tokenizer import END_OF_TEXT
@@ -35,3 +36,9 @@ def score_in_windows(model: TransformerLM | HybridLM, documents: Iterable[bytes]
             score.num_bytes += tokenizer.count_bytes(scored.numpy())
             score.num_tokens += len(scored)
     return score
+
+
+def count_multiply_adds(model: Transformer, context_length: int) -> int:
+    """Count those of one token: one for each weight of a matrix, and one for each number in the key-value cache."""
+    num_weights = sum(module.weight.numel() for module in model.modules() if isinstance(module, torch.nn.Linear))
+    return num_weights + 2 * model.shape.num_layers * model.shape.width * context_length
