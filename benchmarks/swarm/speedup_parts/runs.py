@@ -114,7 +114,7 @@ class SwarmRun:
 
     def describe(self) -> dict[str, Any]:
         """Return the settings that the result depends on, for use as a cache key."""
-        return asdict(self) | {"train": describe_training(self.preset.train)}
+        return asdict(self) | {"model": self.preset.model.to_dict(), "train": describe_training(self.preset.train)}
 
 
 @dataclass(frozen=True)
