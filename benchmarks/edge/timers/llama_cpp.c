@@ -1,6 +1,7 @@
 // llama.cpp on one thread, driven as its own llama-bench does. Without arguments, this prints its system info.
 //
-// The arguments are a GGUF file, "on" or "off" for flash attention, and the types of the cached keys and values.
+// The arguments are a GGUF file, "on" or "off" for flash attention, the types of the cached keys and values, and the
+// number of tokens that the cache must hold.
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -38,7 +39,7 @@ void open_contender(char **arguments) {
     if (!model) fail("llama.cpp cannot load the file");
 
     struct llama_context_params options = llama_context_default_params();
-    options.n_ctx = 0;  // as the file says
+    options.n_ctx = (uint32_t)atoi(arguments[4]);
     options.n_batch = 1;
     options.n_ubatch = 1;
     options.n_threads = 1;
