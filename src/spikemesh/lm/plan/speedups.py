@@ -30,9 +30,9 @@ class Speedup(msgspec.Struct, frozen=True):
 
 
 MEASURED_SPEEDUPS = (
-    Speedup("member", 16, 20, "spiking", 5.3),
-    Speedup("guest", 16, 20, "spiking", 3.3),
-    Speedup("guest", 64, 20, "spiking", 6.0),
+    Speedup("member", 16, 20, "spiking", 6.9),
+    Speedup("guest", 16, 20, "spiking", 3.5),
+    Speedup("guest", 64, 20, "spiking", 5.8),
     Speedup("guest", 1, 240, "spiking", 1.1),
     Speedup("guest", 1, 240, "transformer", 1.1),
     Speedup("guest", 4, 240, "spiking", 3.6),
