@@ -38,7 +38,7 @@ def count_peak_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan
         step = TrainingStep(DeviceModel(family, module, replace(plan, device="meta")), train_config)
         # The optimizers allocate their state at the end of the first step, so only a later one reaches the peak.
         step.run(Batch(tokens[:1, :3]), train_config.learning_rate)
-        if resets is not None:  # So many steps pass before the first one continues from a carried state.
+        if resets is not None:  # Fill the queue of carried states, so that the last step continues from one.
             for _ in range(INTERLEAVE_STEPS):
                 step.run(Batch(tokens[:, :2], resets), train_config.learning_rate)
         step.run(Batch(tokens, resets), train_config.learning_rate)
