@@ -8,8 +8,8 @@
               If llama-bench is on the PATH, it checks our timer. It must be a native build too.
     tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
 
-A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time, so it
-may share the machine, but all runs must use the same kind of CPU. `llama` needs an idle machine.
+A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time. Give
+it a core of its own, and tune on one kind of CPU.
 
 The result of each finished run is cached in benchmarks/results/ladder, under a hash of its settings. Its model is kept
 in --models. An interrupted run starts again from the beginning. docs/design/ladder.md explains the method.
@@ -32,6 +32,7 @@ from benchmarks.model.ladder_parts.lab import BPB, Lab, Result, prepare_process
 from benchmarks.model.ladder_parts.recipes import RUNGS_S, SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.ladder_parts.speed import report_against_llama_cpp
 from benchmarks.model.ladder_parts.studies import list_ablations, list_contexts, list_learning_rates
+from benchmarks.model.ladder_parts.training import time_steps
 from benchmarks.model.ladder_parts.tuning import find_best, tune
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -39,6 +40,8 @@ from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.system.process import usable_cores
+
+STEP_REPEATS = 25
 
 
 def climb(lab: Lab, start: Recipe) -> dict[Recipe, Result]:
@@ -62,28 +65,30 @@ def run_tune(report: Report, lab: Lab) -> None:
 
 def run_rungs(report: Report, lab: Lab) -> None:
     our_runs, their_runs = lab.map(partial(climb, lab), [SPIKING, TRANSFORMER])
-    cpus = sorted({result["cpu"] for result in (our_runs | their_runs).values()})
-    if len(cpus) > 1:
-        raise SystemExit(f"The times of runs on {' and '.join(cpus)} cannot be compared. Add --rerun.")
-
-    ours = report_curve(report, our_runs)
-    theirs = report_curve(report, their_runs)
-    for rung in ours:
+    # The runs were hours apart, in which a machine's speed can drift by a fifth. So their steps are timed again.
+    text = ConcatenatedText(lab.books.read("valid"))
+    step_s = time_steps([*our_runs, *their_runs], text, num_repeats=STEP_REPEATS)
+    ours = report_curve(report, our_runs, step_s)
+    theirs = report_curve(report, their_runs, step_s)
+    for budget_s, rung in zip(RUNGS_S, ours, strict=True):
         their_s = estimate_cpu_s(theirs, rung.loss)
-        method = "interpolated" if RUNGS_S[0] <= their_s <= RUNGS_S[-1] else "extrapolated"
+        method = "interpolated" if theirs[0].cpu_s <= their_s <= theirs[-1].cpu_s else "extrapolated"
         note = f"the transformer reaches this loss in {their_s:,.0f} s ({method})"
-        report.record(f"multiplier.{rung.cpu_s}s", rung.cpu_s / their_s, "times the compute", note=note)
+        report.record(f"multiplier.{budget_s}s", rung.cpu_s / their_s, "times the compute", note=note)
     if report.arguments.commit:
         plot_curves({"spiking model": ours, "transformer": theirs}, RESULTS / "ladder.svg")
 
 
-def report_curve(report: Report, runs: dict[Recipe, Result]) -> list[Rung]:
+def report_curve(report: Report, runs: dict[Recipe, Result], step_s: dict[Recipe, float]) -> list[Rung]:
     curve = []
     for recipe, result in runs.items():
+        name = f"{recipe.kind}.{recipe.cpu_s}s"
         training = f"{result['num_bytes'] / 1e6:.1f} MB with {recipe.train.optimizer}"
         note = f"test split; {result['num_parameters']:,} parameters; {training}; {recipe.name}"
-        report.record(f"{recipe.kind}.{recipe.cpu_s}s.loss", result["test"], BPB, note=note)
-        curve.append(Rung(recipe.cpu_s, result["test"]))
+        report.record(f"{name}.loss", result["test"], BPB, note=note)
+        cpu_s = result["num_steps"] * step_s[recipe]
+        report.record(f"{name}.compute", cpu_s, "s", note=f"{result['num_steps']:,} steps, timed beside the other runs")
+        curve.append(Rung(cpu_s, result["test"]))
     return curve
 
 

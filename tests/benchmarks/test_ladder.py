@@ -156,6 +156,7 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(ladder, "SPIKING", replace(SPIKING.change(**SMALL), cpu_s=3))
     monkeypatch.setattr(ladder, "TRANSFORMER", replace(TRANSFORMER.change(**SMALL), cpu_s=3))
     monkeypatch.setattr(ladder, "RUNGS_S", (3, 8, 20))
+    monkeypatch.setattr(ladder, "STEP_REPEATS", 1)
     monkeypatch.setattr(tuning, "HYPERPARAMETERS", {"learning_rate": tuning.HYPERPARAMETERS["learning_rate"]})
     monkeypatch.setattr(cache, "RESULTS", tmp_path)
     monkeypatch.setattr(ladder, "RESULTS", tmp_path)
@@ -181,10 +182,14 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     assert len(losses) == 5
     assert max(losses) < values["transformer.start"]
 
+    # A machine that was twice as fast during one run must not make that model look cheaper.
     (path,) = (tmp_path / "ladder").glob("spiking.20s.*")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"cpu": "another CPU"}))
-    with pytest.raises(SystemExit, match="cannot be compared"):
-        ladder.run_rungs(report, cached_lab)
+    result = json.loads(path.read_text())
+    result["num_steps"] *= 2
+    path.write_text(json.dumps(result))
+    ladder.run_rungs(report, cached_lab)
+    before, after = (line["value"] for line in report.lines if line["name"] == "multiplier.20s")
+    assert after == pytest.approx(2 * before, rel=1e-3)
 
 
 @pytest.mark.parametrize("part", ["mixer", "context", "sparse", "events", "head"])

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 from matplotlib.figure import Figure
 
+from benchmarks.model.ladder_parts.recipes import RUNGS_S
+
 
 class Rung(NamedTuple):
     """The test loss of a finished run, in bits per byte."""
@@ -70,7 +72,8 @@ def plot_curves(curves: Mapping[str, Sequence[Rung]], path: Path) -> None:
     for name, curve in curves.items():
         minutes = [rung.cpu_s / 60 for rung in curve]
         axes.plot(minutes, [rung.loss for rung in curve], marker="o", label=name)
-        axes.set_xticks(minutes, [f"{value:g}" for value in minutes])
+    ticks = [cpu_s / 60 for cpu_s in RUNGS_S]
+    axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
     axes.minorticks_off()
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)

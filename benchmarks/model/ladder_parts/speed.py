@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +36,8 @@ from spikemesh.utils.units import nats_to_bits
 TARGET_SPEEDUP = 2.0
 MEMORY_TOKENS = 4096
 TIMER_TOLERANCE = 0.1
+NUM_TIMER_CHECKS = 5
+"""One check is so short that a brief slowdown of the machine can cover all of it."""
 
 EXACT_TOLERANCE = 1e-3
 ROUNDED_TOLERANCE = 0.05
@@ -164,7 +168,8 @@ def _measure_transformer(
         error = max(_measure_logit_error(command, model.decoder, windows) for command in commands.values())
         _report_logit_error(report, name, error, ROUNDED_TOLERANCE)
         if llama_bench:
-            ratio = llama_cpp.compare_with_llama_bench(llama_bench, program, path, mean_context)
+            compare = partial(llama_cpp.compare_with_llama_bench, llama_bench, program, path, mean_context)
+            ratio = statistics.median(compare() for _ in range(NUM_TIMER_CHECKS))
             note = f"our timer measures {ratio:.2f} times the speed of llama-bench, which must be a native build too"
             report.at_most(f"{name}.timer_error", abs(ratio - 1), "of the speed", target=TIMER_TOLERANCE, note=note)
 

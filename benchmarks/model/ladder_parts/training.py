@@ -1,8 +1,10 @@
-"""Train a recipe with the product's trainer on one thread, until its budget is spent."""
+"""Train a recipe with the product's trainer on one thread, until its budget is spent, and time its steps."""
 
 from __future__ import annotations
 
+import statistics
 import time
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import torch
@@ -26,24 +28,29 @@ class Totals(NamedTuple):
     num_bytes: int
 
 
-def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM | HybridLM, Totals]:
-    """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
+def _prepare_trainer(recipe: Recipe, text: Text) -> Trainer:
     family = add_tokenizer(recipe.family_class(recipe.model), text)
     theta0 = make_initial_weights(family, text, seq_len=MAX_CALIBRATION_LENGTH, seed=recipe.seed)
     trainer = Trainer(family, recipe.train, OuterConfig(), theta0, text, seed=recipe.seed)
     trainer.step.optimizer.in_swarm = False
     trainer.batches.spans.wait_until_ready()  # This encodes the whole text once, in a thread of this process.
-    model = trainer.model
-    assert isinstance(model, SpikingLM | TransformerLM | HybridLM)
 
+    model = trainer.model
     if isinstance(model, TransformerLM):  # The spiking model has C++ kernels, so its rival is compiled too.
-        torch.compiler.reset()  # After a few models of different shapes, torch would stop compiling.
         for layer in model.decoder.layers:
             layer.compile(dynamic=False)
         # The first call compiles, which must not count as training time.
         tokens = torch.zeros(recipe.train.batch_size, recipe.train.seq_len + 1, dtype=torch.int64)
         trainer.step.model.backward(Batch(tokens))
+    return trainer
 
+
+def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM | HybridLM, Totals]:
+    """Return the trained model. Preparing the text and initializing the weights do not count as training time."""
+    torch.compiler.reset()  # After a few models of different shapes, torch would stop compiling.
+    trainer = _prepare_trainer(recipe, text)
+    model = trainer.model
+    assert isinstance(model, SpikingLM | TransformerLM | HybridLM)
     num_steps = 0
     num_bytes = 0
     start_s = time.process_time()
@@ -57,3 +64,20 @@ def train(recipe: Recipe, text: Text) -> tuple[SpikingLM | TransformerLM | Hybri
         num_bytes += trainer.train_step(progress).num_bytes
         num_steps += 1
     return model, Totals(num_steps, num_bytes)
+
+
+def time_steps(recipes: Iterable[Recipe], text: Text, *, num_repeats: int) -> dict[Recipe, float]:
+    """Return the median CPU seconds of each recipe's step.
+
+    The recipes alternate, so that a change in the machine's speed affects all of them alike.
+    """
+    torch.compiler.reset()
+    trainers = {recipe: _prepare_trainer(recipe, text) for recipe in recipes}
+    times: dict[Recipe, list[float]] = {recipe: [] for recipe in trainers}
+    for _ in range(num_repeats):
+        for recipe, trainer in trainers.items():
+            trainer.train_step(0.0)  # The other models have pushed this one out of the CPU's caches.
+            start_s = time.process_time()
+            trainer.train_step(0.0)
+            times[recipe].append(time.process_time() - start_s)
+    return {recipe: statistics.median(values) for recipe, values in times.items()}
