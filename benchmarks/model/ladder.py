@@ -9,7 +9,7 @@
     tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
 
 A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time. Give
-it a core of its own, and tune on one kind of CPU.
+it a core of its own, and tune on one kind of CPU. `llama` is most precise on an idle machine.
 
 The result of each finished run is cached in benchmarks/results/ladder, under a hash of its settings. Its model is kept
 in --models. An interrupted run starts again from the beginning. docs/design/ladder.md explains the method.
