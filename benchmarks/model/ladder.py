@@ -21,7 +21,7 @@ import argparse
 import shutil
 from functools import cache, partial
 from pathlib import Path
-from typing import get_args
+from typing import NamedTuple, get_args
 
 from benchmarks import ROOT
 from benchmarks.common.cache import add_rerun_option
@@ -42,6 +42,28 @@ from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.system.process import usable_cores
 
 STEP_REPEATS = 25
+
+
+class EarlierRun(NamedTuple):
+    """A one-hour run of code that is gone. docs/design/ladder.md says how its steps were timed.
+
+    Attributes:
+        loss: The test loss, in bits per byte.
+        step_ratio: The duration of its step, over that of the spiking model's middle rung.
+    """
+
+    commit: str
+    loss: float
+    num_steps: int
+    step_ratio: float
+
+    def to_rung(self, middle_step_s: float) -> Rung:
+        return Rung(self.num_steps * self.step_ratio * middle_step_s, self.loss)
+
+
+VERSION_2 = EarlierRun("fa885a8b", loss=1.468, num_steps=8781, step_ratio=0.812)
+OLD_BLOCK = EarlierRun("112272e2", loss=1.4128, num_steps=5773, step_ratio=2.355)
+"""The top rung of the block with fast weights, after the same tuning as the current block."""
 
 
 def climb(lab: Lab, start: Recipe) -> dict[Recipe, Result]:
@@ -75,6 +97,8 @@ def run_rungs(report: Report, lab: Lab) -> None:
         method = "interpolated" if theirs[0].cpu_s <= their_s <= theirs[-1].cpu_s else "extrapolated"
         note = f"the transformer reaches this loss in {their_s:,.0f} s ({method})"
         report.record(f"multiplier.{budget_s}s", rung.cpu_s / their_s, "times the compute", note=note)
+    _, middle, _ = our_runs
+    report_progress(report, ours, theirs, step_s[middle])
     if report.arguments.commit:
         plot_curves({"spiking model": ours, "transformer": theirs}, RESULTS / "ladder.svg")
 
@@ -92,6 +116,22 @@ def report_curve(report: Report, runs: dict[Recipe, Result], step_s: dict[Recipe
     return curve
 
 
+def report_progress(report: Report, ours: list[Rung], theirs: list[Rung], middle_step_s: float) -> None:
+    """Compare the spiking model with its earlier versions."""
+    for name, run, target in (("version2", VERSION_2, 0.55), ("old_block", OLD_BLOCK, 0.8)):
+        earlier = run.to_rung(middle_step_s)
+        share = estimate_cpu_s(ours, earlier.loss) / earlier.cpu_s
+        note = f"a recorded run of {run.commit} reached {earlier.loss} bpb in {earlier.cpu_s:,.0f} s"
+        report.at_most(f"{name}.compute_share", share, "fraction", target=target, note=note)
+
+    old_top = OLD_BLOCK.to_rung(middle_step_s)
+    old_multiplier = old_top.cpu_s / estimate_cpu_s(theirs, old_top.loss)
+    multiplier = ours[-1].cpu_s / estimate_cpu_s(theirs, ours[-1].loss)
+    report.record("old_block.multiplier", old_multiplier, "times the compute", note="at the top rung")
+    note = "the current multiplier over that one"
+    report.at_most("old_block.multiplier_share", multiplier / old_multiplier, "fraction", target=0.6, note=note)
+
+
 def run_ablation(report: Report, lab: Lab) -> None:
     runs = climb(lab, TRANSFORMER)
     curve = [Rung(recipe.cpu_s, result["valid"]) for recipe, result in runs.items()]
@@ -106,7 +146,9 @@ def run_ablation(report: Report, lab: Lab) -> None:
 
 
 def run_presets(report: Report, lab: Lab) -> None:
-    report_losses(report, lab, list_learning_rates() | list_contexts())
+    # The studies share a run, which two jobs must not train at the same time.
+    report_losses(report, lab, list_learning_rates())
+    report_losses(report, lab, list_contexts())
 
 
 def report_losses(report: Report, lab: Lab, recipes: dict[str, Recipe]) -> dict[str, float]:

@@ -228,6 +228,19 @@ def test_compute_is_read_from_the_nearest_segment(loss: float, cpu_s: float) -> 
     assert estimate_cpu_s(curve, loss) == pytest.approx(cpu_s)
 
 
+@pytest.mark.parametrize("step_s", [0.1, 3.0])
+def test_a_model_that_equals_the_old_block_has_made_no_progress_on_any_machine(step_s: float) -> None:
+    top = ladder.OLD_BLOCK.to_rung(step_s)
+    ours = [Rung(top.cpu_s / 4, top.loss + 0.1), top]
+    theirs = [Rung(rung.cpu_s / 2, rung.loss) for rung in ours]
+    report = Report(ladder.__file__, arguments=[], silent=True)
+    ladder.report_progress(report, ours, theirs, step_s)
+    values = {line["name"]: line["value"] for line in report.lines}
+    assert values["old_block.multiplier"] == 2
+    assert values["old_block.compute_share"] == values["old_block.multiplier_share"] == 1
+    assert report.finish() == 1
+
+
 def test_a_curve_that_rises_is_refused() -> None:
     with pytest.raises(ValueError, match="has not reached a lower loss"):
         estimate_cpu_s([Rung(100, 2.0), Rung(400, 1.6), Rung(1600, 1.7)], 1.8)

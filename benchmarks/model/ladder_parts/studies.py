@@ -37,6 +37,8 @@ class Proxy(NamedTuple):
         recipe = recipe.change_width(self.d_model).change(
             vocab_size=SPIKING.model.vocab_size, batch_size=self.batch_size, warmup_steps=self.num_steps // 10
         )
+        # The studies decide these settings of the presets, and so must not depend on them.
+        recipe = recipe.change(learning_rate=LEARNING_RATES[0], seq_len=256, tbptt_sequences=1)
         return replace(recipe, num_tokens=self.num_steps * recipe.step_tokens)
 
 
@@ -46,7 +48,7 @@ LR_PROXIES = (
     Proxy("1b-deep", d_model=64, num_steps=150, batch_size=2),
 )
 WIDTH_FACTORS = 1, 4
-LR_FACTORS = 0.5, 1, 2
+LEARNING_RATES = 0.007, 0.014, 0.028
 
 CONTEXT_PROXY = Proxy("1b", d_model=512, num_steps=600, batch_size=16)
 CONTEXTS = (256, 1), (64, 16), (256, 4), (1024, 1)
@@ -59,9 +61,11 @@ def list_learning_rates() -> dict[str, Recipe]:
     for proxy in LR_PROXIES:
         for width_factor in WIDTH_FACTORS:
             recipe = proxy._replace(d_model=width_factor * proxy.d_model).to_recipe()
-            for lr_factor in LR_FACTORS:
-                lr = lr_factor * recipe.train.learning_rate
+            for lr in LEARNING_RATES:
                 recipes[f"{proxy.preset}.width{recipe.model.d_model}.lr{lr:g}"] = recipe.change(learning_rate=lr)
+    # A longer run often prefers a lower rate.
+    for lr in LEARNING_RATES[:2]:
+        recipes[f"{CONTEXT_PROXY.preset}.longer.lr{lr:g}"] = CONTEXT_PROXY.to_recipe().change(learning_rate=lr)
     return recipes
 
 

@@ -117,10 +117,13 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
     """A micro-batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
     for module in (copy_head, memory):  # The chunks shrink with the sequences, so that they hold as many logits.
         monkeypatch.setattr(module, "COPY_CHUNK_TOKENS", COPY_CHUNK_TOKENS * 32 // 512)
-    family, train_config, _ = load_preset("1b", {"train.batch_size": 256, "train.seq_len": 32})
+    family, real_config, _ = load_preset("1b", {"train.batch_size": 16, "train.seq_len": 512})
+    # The short sequences would carry 16 times as many states as the real ones, so those are added separately.
+    carried_bytes = family.estimate_carried_bytes(real_config)
+    train_config = real_config.replace(batch_size=256, seq_len=32, tbptt_sequences=1)
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=128, checkpointing=checkpointing)
     peak_bytes = count_peak_bytes(family, train_config, plan)
-    assert peak_bytes < (6.5e9 if checkpointing else 8e9)
+    assert peak_bytes + carried_bytes < (6.5e9 if checkpointing else 8e9)
     assert estimate_device_bytes(family, train_config, plan) == pytest.approx(peak_bytes, rel=0.1)
 
 
