@@ -2,8 +2,8 @@
 
     tune      Tune both models on the books, with ten trials of four minutes each (90 CPU minutes).
     rungs     Train both for 15 and for 60 minutes, and report the compute multiplier (three CPU hours).
-    ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time.
-    presets   Try learning rates and context lengths on narrow versions of the large presets.
+    ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time (75 minutes).
+    presets   Try learning rates and context lengths on narrow versions of the large presets (three CPU hours).
     llama     Time the one-hour model against a transformer of equal loss in llama.cpp, which the first run compiles.
               If llama-bench is on the PATH, it checks our timer. It must be a native build too.
     tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
