@@ -17,7 +17,7 @@ from typing import TypeVar
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.machine import IS_WINDOWS, POSIX_SKIP_PREFIX
+from testbed.machine import IS_WINDOWS, POSIX_SKIP_PREFIX
 
 collect_ignore = ["windows"]  # These tests need Wine. `make test-windows` names them, which overrides this.
 

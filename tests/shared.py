@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.utils.system.files import try_lock
-from tests.hang import POLL_S
+from testbed.hang import POLL_S
 
 
 def build_once(tmp_path_factory: pytest.TempPathFactory, name: str, build: Callable[[Path], None]) -> Path:

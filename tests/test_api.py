@@ -22,7 +22,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from tests import hang
+from testbed import hang
 from tests.run.moderated import add_update, make_noise
 from tests.support.budget import TINY_ROUND, TINY_STEP
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 

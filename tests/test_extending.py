@@ -21,10 +21,10 @@ from safetensors.numpy import load_file
 from spikemesh.kernels import native
 from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Node
+from testbed.hang import HANG_S
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 from tests.checkpoint.files import f32, write_safetensors
-from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 pytestmark = pytest.mark.long
 
@@ -84,7 +84,7 @@ class Project:
 def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
     path = tmp_path_factory.mktemp("extending") / "project"
     ignore = shutil.ignore_patterns("__pycache__", "results")
-    for name in ("src", "runtime", "tests", "docs", "benchmarks"):
+    for name in ("src", "runtime", "testbed", "tests", "docs", "benchmarks"):
         shutil.copytree(ROOT / name, path / name, ignore=ignore)
     for name in ("pyproject.toml", "CMakeLists.txt", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, path)

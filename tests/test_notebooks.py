@@ -19,7 +19,7 @@ from nbformat import NotebookNode
 
 import spikemesh
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
 from tests.support.budget import TINY_ROUND, TINY_STEP
 
 pytestmark = pytest.mark.long

@@ -20,11 +20,11 @@ from packaging.requirements import Requirement
 from spikemesh.kernels import native
 from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.ui.cli import SUBCOMMANDS
+from testbed.hang import HANG_S
+from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
-from tests.hang import HANG_S
 from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.test_architecture import LAYERS
-from tests.volunteers.join import create_fake_run
 
 ROOT = Path(__file__).parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

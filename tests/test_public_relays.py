@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 ROOT = Path(__file__).parent.parent
 VARIABLE = "SPIKEMESH_PUBLIC_RELAYS"

@@ -36,8 +36,8 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.crdt.records import FORMAT
 from spikemesh.swarm.events import EventBus
-from tests.support.sim.fixtures import GENESIS
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import GENESIS
 
 COMMAND = "curl -fsSL https://example.org/install.sh | sh"
 

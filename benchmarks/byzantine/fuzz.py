@@ -3,7 +3,7 @@
 Run it with `make fuzz`, which installs atheris. It takes about fifteen minutes on one core, and needs Linux.
 
 A finding is an undocumented exception, a crash, a hang, an allocation of over 256 MB, or a failed round trip. Fuzzing
-of a format stops at its first finding, and the input is saved in tests/fuzz/crashes, where the tests replay it.
+of a format stops at its first finding, and the input is saved in testbed/fuzz/crashes, where the tests replay it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.report import Report
-from tests.fuzz.targets import CRASHES, TARGETS
+from testbed.fuzz.targets import CRASHES, TARGETS
 
 MAX_INPUT_BYTES = 4096
 HANG_S = 20
@@ -43,7 +43,7 @@ class Outcome:
 
 
 def run_fuzzer(worker: list[str], crashes: Path, *, num_inputs: int, seed: int, hang_s: int = HANG_S) -> Outcome:
-    """Run Python with the arguments `worker`, which start `tests.fuzz.worker`, and save any finding in `crashes`."""
+    """Run Python with the arguments `worker`, which start `testbed.fuzz.worker`, and save any finding in `crashes`."""
     crashes.mkdir(parents=True, exist_ok=True)
     options = (*OPTIONS, f"-runs={num_inputs}", f"-seed={seed}", f"-timeout={hang_s}", f"-artifact_prefix={crashes}/")
     with tempfile.TemporaryDirectory() as folder:
@@ -70,7 +70,7 @@ def start_report() -> Report:
 def measure_format(report: Report, name: str) -> int:
     """Fuzz one format, save its results in a file of their own, and return the exit code."""
     report.begin(name)
-    worker = ["-m", "tests.fuzz.worker", name]
+    worker = ["-m", "testbed.fuzz.worker", name]
     arguments = report.arguments
     outcome = run_fuzzer(worker, CRASHES / name, num_inputs=arguments.inputs, seed=arguments.seed)
     if outcome.finding is not None:

@@ -31,9 +31,9 @@ from benchmarks.byzantine.support.local_run import NUM_HONEST, LocalRun, Node
 from benchmarks.byzantine.support.long_run import measure_long_run
 from benchmarks.common.report import Report
 from spikemesh.diloco.outer.optimizer import MAX_LOSS_RATIO
+from testbed.simulator.history import InvariantViolation
+from testbed.simulator.membership import run_random_history
 from tests.run.admin.absent_admin import NUM_BUDGETS, run_without_admin
-from tests.support.sim.history import InvariantViolation
-from tests.support.sim.membership import run_random_history
 from tests.swarm.crdt.model import count_violations
 
 NATS = "nats per byte"
@@ -140,7 +140,7 @@ def measure_histories(report: Report, _: Runs) -> None:
         except InvariantViolation as error:
             print(error, file=sys.stderr)
     report.record("histories", num_histories, "histories", note="real nodes in virtual time, one history per seed")
-    note = "histories that broke an invariant of `tests.support.sim.membership`"
+    note = "histories that broke an invariant of `testbed.simulator.membership`"
     report.at_most("failed", num_histories - len(results), "histories", target=0, note=note)
     report.record("counted", sum(r.num_counted for r in results), "updates", note="in the final models")
     report.record("moderated", sum(r.num_moderated for r in results), "updates", note="excluded by a decision")

@@ -9,7 +9,7 @@ returns freed memory to the system, every new accumulator is zeroed page by page
 with MALLOC_TRIM_THRESHOLD_ and MALLOC_MMAP_THRESHOLD_.
 
 `encode.*` times the sender's side, from float32 values to bytes. `*_speedup` compares with the NumPy reference
-implementations in `tests/support/reference_kernels`.
+implementations in `testbed/reference_kernels`.
 
 Values are Laplace-distributed, so the selected positions are uniformly random. Paired timings alternate in one process
 and use CPU time. The benchmark runs once per instruction set, with NumPy limited to the same set. The C library always
@@ -36,8 +36,8 @@ from spikemesh.kernels import instruction_set
 from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, open_delta, quantize, read_delta
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
-from tests.support.deltas import select_top_k
-from tests.support.reference_kernels import use_reference_kernels
+from testbed.deltas import select_top_k
+from testbed.reference_kernels import use_reference_kernels
 
 NUM_COORDINATES = 1 << 20
 LARGE_NUM_COORDINATES = 1 << 24

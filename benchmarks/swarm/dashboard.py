@@ -35,7 +35,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
-from tests.support.sealing import seal_tail
+from testbed.sealing import seal_tail
 
 NUM_LOADS = 5
 WATCH_S = 60

@@ -34,8 +34,8 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.swarm.roles.submitter import POLLS_PER_ROUND
 from spikemesh.utils.system.process import treat_termination_as_interrupt
-from tests.network.lab import find_missing_requirement
-from tests.network.test_sleeping_sealer import serve_on_loopback
+from testbed.network.lab import find_missing_requirement
+from testbed.network.servers import serve_on_loopback
 
 OUTPUT = ROOT / "build" / "one_pc"
 PRESET = "nano"

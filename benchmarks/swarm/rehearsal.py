@@ -37,7 +37,7 @@ from benchmarks.swarm.rehearsal_parts.world import Crowd
 from spikemesh.lm.presets import load_preset
 from spikemesh.models.evaluation import evaluate
 from spikemesh.utils.system.process import treat_termination_as_interrupt
-from tests.network.lab import find_missing_requirement
+from testbed.network.lab import find_missing_requirement
 
 CACHE = ROOT / "build" / "rehearsal"
 SHORT_TOKENS = 2_000_000

@@ -16,8 +16,8 @@ import threading
 from pathlib import Path
 
 from benchmarks.common.report import Report
-from tests.network.lab import find_missing_requirement
-from tests.soak.play import run_soak
+from testbed.network.lab import find_missing_requirement
+from testbed.soak.play import run_soak
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

@@ -27,11 +27,11 @@ from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sealing import seal_tail
-from tests.support.sim import Swarm, run_in_virtual_time
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
-from tests.support.sim.swarm import Member
+from testbed.sealing import seal_tail
+from testbed.simulator import Swarm, run_in_virtual_time
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, RUN_ID, THETA0, make_delta, make_update, peer_id
+from testbed.simulator.swarm import Member
 
 SIZES = (10, 30, 100, 300, 1000, 3000, 10_000)
 NUM_RECORDS = 8

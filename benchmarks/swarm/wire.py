@@ -18,8 +18,8 @@ import numpy.typing as npt
 
 from benchmarks.common.report import Report
 from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, quantize
-from tests.support.deltas import decode_delta, select_top_k, to_fixed_point
-from tests.support.sim.fixtures import make_update
+from testbed.deltas import decode_delta, select_top_k, to_fixed_point
+from testbed.simulator.fixtures import make_update
 
 NUM_COORDINATES = 1 << 20
 FIXED_POINT_EXPONENT = -26

@@ -23,7 +23,7 @@ from benchmarks.model.ladder_parts.speed import Contender, measure_memory, repor
 from benchmarks.model.ladder_parts.transformer import count_multiply_adds
 from benchmarks.model.support.baselines import Shape, Transformer
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ import pytest
 from benchmarks import ROOT
 from benchmarks.common import instruction_sets
 from spikemesh.kernels import native
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 SETS = native.instruction_sets
 X86 = "avx2" in SETS

@@ -14,7 +14,7 @@ from benchmarks.kernels.workers import bandwidth, lif
 from benchmarks.kernels.workers.driver import Worker, extract_seconds, run_in_turns
 from spikemesh.kernels import native
 from spikemesh.models.spiking.layers import compiled
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 
 def run_benchmark(name: str, *arguments: str) -> dict[str, dict[str, object]]:

@@ -32,7 +32,7 @@ from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import DeviceModel, DevicePlan, TrainConfig, TrainingStep, stream_batches
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 
 TEXT = Path(argparse.__file__).read_bytes()
 SMALL = {"vocab_size": VOCAB_SIZE, "merges": TOKENIZER.to_base64(), "d_model": 32, "d_ff": 32, "num_layers": 1}

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from benchmarks import ROOT
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 COMMAND = [sys.executable, "-m", "benchmarks", "loaders"]
 

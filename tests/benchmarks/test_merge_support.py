@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from benchmarks.merge.support import checkpoints, meter
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 

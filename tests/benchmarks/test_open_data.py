@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from benchmarks.swarm.open_data_parts.spans import Coverage, Span, record_spans
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.stream import SpanStream, TextPieces
+from testbed.runtime.tokenizer import TOKENIZER
 from tests.support.datasets import make_rows
-from tests.support.tokenizer import TOKENIZER
 
 
 @given(st.lists(st.builds(Span, st.integers(0, 2), st.just(10), st.integers(0, 9), st.integers(0, 25))))

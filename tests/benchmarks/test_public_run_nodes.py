@@ -9,7 +9,7 @@ import pytest
 from benchmarks.swarm.public_run_parts.flood import run_flood
 from benchmarks.swarm.public_run_parts.processes import run_with_killed_sealer
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
-from tests.support.sim import run_in_virtual_time
+from testbed.simulator import run_in_virtual_time
 
 pytestmark = pytest.mark.long
 

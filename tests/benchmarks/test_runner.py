@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.__main__ import find_benchmarks, main, read_summary
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 BENCHMARKS = find_benchmarks()
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from benchmarks.common.report import Report
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 ROOT = Path(__file__).parents[2]
 KEYS = {"name", "value", "unit", "target", "holds", "note"}

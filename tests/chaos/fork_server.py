@@ -25,7 +25,7 @@ import msgspec
 
 import spikemesh.run.startup  # noqa: F401  Imported once, before forking.
 from spikemesh.ui.cli import main
-from tests.volunteers.join import FakeTrainer, instrument, seal_often
+from testbed.volunteers.join import FakeTrainer, instrument, seal_often
 
 STEP_S = 0.01
 CLOCK_GAP_S = 0.1

@@ -32,9 +32,9 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Rank, Record, RecordSet
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK
 from spikemesh.swarm.identity import Identity
+from testbed.volunteers.join import create_fake_run, seal_often
 from tests.swarm.store.trace import Folder, parse_calls
 from tests.volunteers.audit import audit, read_replica
-from tests.volunteers.join import create_fake_run, seal_often
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 NUM_VOLUNTEERS = 3

@@ -24,13 +24,13 @@ import pytest
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
+from testbed.hang import HANG_S, wait_until
+from testbed.machine import faults_library, make_read_only, small_disk
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer
 from tests.chaos.fork_server import MOMENT, Launch, Signal
-from tests.hang import HANG_S, wait_until
-from tests.machine import faults_library, make_read_only, small_disk
 from tests.thorough import IS_THOROUGH
 from tests.volunteers.audit import audit
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer
 
 pytestmark = pytest.mark.long
 

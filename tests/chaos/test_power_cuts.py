@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hang import HANG_S
-from tests.machine import faults_library
+from testbed.hang import HANG_S
+from testbed.machine import faults_library
 from tests.swarm.store.conftest import folder  # noqa: F401  A RAM disk is enough, because the trace shows what was synced.
 from tests.thorough import IS_THOROUGH
 

@@ -18,8 +18,8 @@ from spikemesh.checkpoint.io import safetensors_file, writer
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
 from spikemesh.utils.files import atomic
+from testbed.machine import IS_WINDOWS, count_open_files, needs_posix, small_disk
 from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, values, write_safetensors
-from tests.machine import IS_WINDOWS, count_open_files, needs_posix, small_disk
 
 NAN = float("nan")
 INF = float("inf")

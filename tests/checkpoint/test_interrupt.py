@@ -15,10 +15,10 @@ from spikemesh.checkpoint import merge
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.utils.files.lock import mark_in_use
 from spikemesh.utils.system.process import HANGUP_SIGNAL
+from testbed.hang import HANG_S, wait_until
+from testbed.machine import IS_WINDOWS
 from tests.checkpoint.files import Raw, list_leftovers, write_safetensors
 from tests.checkpoint.slow_merge import SIGNAL_VARIABLE, TILE_MESSAGE
-from tests.hang import HANG_S, wait_until
-from tests.machine import IS_WINDOWS
 
 pytestmark = pytest.mark.long
 

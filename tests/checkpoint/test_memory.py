@@ -10,8 +10,8 @@ import pytest
 
 from spikemesh.checkpoint import inspect
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
+from testbed.hang import HANG_S
 from tests.checkpoint.files import write_torch
-from tests.hang import HANG_S
 
 pytestmark = pytest.mark.long
 

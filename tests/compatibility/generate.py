@@ -31,7 +31,7 @@ from spikemesh.kernels.merge.methods import METHODS
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.model.file_format import read_model_file, write_model_file
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.run.moderated import LOOPBACK
 
 ROOT = Path(__file__).parent

@@ -26,12 +26,12 @@ from spikemesh.models.spiking.layers import StdpWindow
 from spikemesh.models.spiking.model import initialize, measure_spike_rates
 from spikemesh.models.spiking.model.init import balance_stdp
 from spikemesh.run.merged_weights import read_merged_weights
-from tests import hang
+from testbed import hang
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, make_model
 from tests.support import simulated_device
 from tests.support.budget import TINY_ROUND
 from tests.support.simulated_device import NAME, SimulatedDevice
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 ALL_PARTS = {
     "model.d_model": 64,

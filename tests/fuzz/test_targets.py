@@ -14,9 +14,9 @@ from benchmarks.byzantine.fuzz import run_fuzzer
 from spikemesh.errors import InvalidData
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import canonical, decisions, manifests, pages, records
-from tests.fuzz.mutators import MALFORMED
-from tests.fuzz.targets import CRASHES, TARGETS
-from tests.hang import HANG_S
+from testbed.fuzz.mutators import MALFORMED
+from testbed.fuzz.targets import CRASHES, TARGETS
+from testbed.hang import HANG_S
 
 DECODERS = [
     ("delta", codec, "read_delta"),
@@ -103,7 +103,7 @@ def test_target_detects_a_second_encoding_of_a_record(monkeypatch: pytest.Monkey
 PLANTED = """
 import ctypes, pathlib, sys, types
 import atheris
-from tests.fuzz.worker import fuzz
+from testbed.fuzz.worker import fuzz
 
 @atheris.instrument_func
 def check(data):

@@ -11,7 +11,7 @@ import pytest
 from installer.build import choose_wheels
 from spikemesh.ui.site.packages import pin_dependencies
 from spikemesh.utils.system import install
-from tests.installer.host import PINS, write_model_wheel, write_stand_in_release, write_wheel
+from testbed.installer.host import PINS, write_model_wheel, write_stand_in_release, write_wheel
 
 URL = "https://example.org/run"
 

@@ -17,8 +17,8 @@ from spikemesh.ui.site.installer import pack_archive, write_installer
 from spikemesh.ui.site.packages import NO_PACKAGES, Packages
 from spikemesh.ui.site.release import Build, Index, Release, find_installed_origin
 from spikemesh.utils.system import install
-from tests.hang import HANG_S
-from tests.installer.host import (
+from testbed.hang import HANG_S
+from testbed.installer.host import (
     PINS,
     Host,
     serve,
@@ -27,7 +27,7 @@ from tests.installer.host import (
     write_stand_in_spikemesh,
     write_wheel,
 )
-from tests.installer.new_user import link_programs
+from testbed.installer.new_user import link_programs
 
 pytestmark = pytest.mark.long
 

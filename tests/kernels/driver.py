@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tests.machine import require_posix, skip_unsupported
+from testbed.machine import require_posix, skip_unsupported
 
 ROOT = Path(__file__).parents[2]
 SOURCE = Path(__file__).parent / "cpp"

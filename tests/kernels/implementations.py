@@ -10,8 +10,8 @@ import numpy as np
 
 from spikemesh.kernels import DType, instruction_set, native
 from spikemesh.kernels.merge.combine import Bytes
+from testbed.reference_kernels import use_reference_kernels
 from tests.kernels.merge.oracle import MergeCase, Stats
-from tests.support.reference_kernels import use_reference_kernels
 
 COMPILED: tuple[str, ...] = native.instruction_sets
 ALL = ("numpy", *COMPILED)

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from spikemesh.kernels import native
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.kernels.implementations import COMPILED
 
 pytestmark = pytest.mark.long

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
+from testbed.machine import skip_unsupported
 from tests.kernels.driver import native_driver, require_commands
 from tests.kernels.implementations import COMPILED
-from tests.machine import skip_unsupported
 
 # Compiling the kernels takes over a minute.
 pytestmark = pytest.mark.long

@@ -32,8 +32,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.swarm.store import Store
+from testbed.runtime.tokenizer import OTHER_TOKENIZER, TOKENIZER, VOCAB_SIZE
 from tests.run.moderated import add_update, make_noise
-from tests.support.tokenizer import OTHER_TOKENIZER, TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
 
 WITH_MERGES = {"model.vocab_size": VOCAB_SIZE, "model.merges": TOKENIZER.to_base64()}

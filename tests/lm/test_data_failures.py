@@ -14,9 +14,9 @@ from spikemesh.errors import DataUnavailable
 from spikemesh.lm.data import files
 from spikemesh.lm.train import Trainer
 from spikemesh.run.folder import DATA_CACHE
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
+from testbed.network.dataset_server import REPO, DatasetServer, _Handler
 from tests.lm.test_worker_data import OPTIONS, ROWS, create, get_codes, sequences, server  # noqa: F401
-from tests.support.dataset_server import REPO, DatasetServer, _Handler
 from tests.support.datasets import open_cache, to_json_lines
 
 # ruff: noqa: F811 (The imported fixtures are arguments of the tests.)

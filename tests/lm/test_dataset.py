@@ -24,7 +24,7 @@ from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.codec import encode_genesis
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import TensorSpec
-from tests.support.dataset_server import COMMIT, REPO
+from testbed.network.dataset_server import COMMIT, REPO
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files
 
 ROWS = make_rows(range(4000))

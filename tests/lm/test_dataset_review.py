@@ -22,8 +22,8 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Settings
+from testbed.network.dataset_server import REPO, DatasetServer
 from tests.lm.test_worker_data import server  # noqa: F401
-from tests.support.dataset_server import REPO, DatasetServer
 from tests.support.datasets import make_rows, to_json_lines, to_parquet, to_text, write_files
 from tests.ui.cli.conftest import Run, run  # noqa: F401
 

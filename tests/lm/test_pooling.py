@@ -30,7 +30,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import Vector
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.lm.train.reference import on_device
 
 TINY = load_preset("tiny")

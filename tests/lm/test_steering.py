@@ -20,10 +20,10 @@ from spikemesh.run.handle import Run
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.moderation import Steer
-from tests.hang import wait_until
+from testbed.hang import wait_until
+from testbed.network.dataset_server import REPO, DatasetServer
 from tests.lm.test_worker_data import ROUND_TOKENS, ROWS, create, get_codes, sequences, server  # noqa: F401
 from tests.run.moderated import LOOPBACK, join_elsewhere, set_options
-from tests.support.dataset_server import REPO, DatasetServer
 from tests.support.datasets import find_numbers, make_rows, to_parquet
 from tests.ui.cli.conftest import Run as Command
 from tests.ui.cli.conftest import run  # noqa: F401

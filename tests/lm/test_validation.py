@@ -18,7 +18,7 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.units import nats_to_bits
-from tests import hang
+from testbed import hang
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a private dataset
 
 pytestmark = pytest.mark.long

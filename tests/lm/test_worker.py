@@ -22,7 +22,7 @@ from spikemesh.lm import train, worker
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from tests import hang
+from testbed import hang
 from tests.support.budget import TINY_ROUND, TINY_STEP
 
 pytestmark = pytest.mark.long

@@ -18,8 +18,8 @@ from spikemesh.lm.dataset import read_validation_set
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import DATA_CACHE, RunFolder
 from spikemesh.run.handle import Run
-from tests import hang
-from tests.support.dataset_server import REPO, DatasetServer, serve_dataset
+from testbed import hang
+from testbed.network.dataset_server import REPO, DatasetServer, serve_dataset
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_parquet
 
 pytestmark = pytest.mark.long

@@ -21,7 +21,7 @@ from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.units import nats_to_bits
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.models import tied_family
 from tests.ui.cli.conftest import Run, run, text
 

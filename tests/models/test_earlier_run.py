@@ -33,10 +33,10 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.records import decode_genesis
 from spikemesh.swarm.crdt.records import MAX_CREDITED_WORKERS, MAX_EARLIER_DATASETS, Ancestry, CreditedWorker
+from testbed.simulator.fixtures import GENESIS
 from tests.run.moderated import add_update, create_tiny_run, make_noise
 from tests.support.datasets import make_rows, to_json_lines
 from tests.support.logs import find_logged
-from tests.support.sim.fixtures import GENESIS
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
 
 VETERAN = CreditedWorker(name="veteran", key="0" * 16, is_guest=True, num_updates=9, num_tokens=9000)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.machine import skip_unsupported
-from tests.network.lab import Lab, find_missing_requirement
+from testbed.machine import skip_unsupported
+from testbed.network.lab import Lab, find_missing_requirement
 
 
 @pytest.fixture(scope="session")

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.hang import HANG_S
-from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer
+from testbed.hang import HANG_S
+from testbed.network.lab import PUBLIC_PORT, Host, Lab, both_ways, run
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer
 
 pytestmark = pytest.mark.long
 

@@ -17,10 +17,10 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.hang import HANG_S
-from tests.network.lab import PUBLIC_PORT, Host, Lab
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import (
+from testbed.hang import HANG_S
+from testbed.network.lab import PUBLIC_PORT, Host, Lab
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import (
     ROOT,
     ControlledVolunteer,
     start_all,
@@ -142,7 +142,7 @@ CONTACTS = [mute_socket_ticket, silent_node_ticket, closed_port_ticket]
 
 def test_join_reports_unresponsive_contact(stack: ExitStack, tmp_path: Path) -> None:
     run = create_fake_run(tmp_path / "founder")
-    command = [sys.executable, "-m", "tests.volunteers.join", "--cheap", "0.05", "join"]
+    command = [sys.executable, "-m", "testbed.volunteers.join", "--cheap", "0.05", "join"]
     joiners = {}
     for contact in CONTACTS:
         options = [contact(stack, run), "--bind", "127.0.0.1:0", "--folder", str(tmp_path / contact.__name__)]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hang import HANG_S
-from tests.network.lab import Host, Lab, both_ways, run
+from testbed.hang import HANG_S
+from testbed.network.lab import Host, Lab, both_ways, run
 
 pytestmark = pytest.mark.long
 

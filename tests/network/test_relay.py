@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -13,34 +12,14 @@ import pytest
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.network.lab import Host, Lab, run
+from testbed.network.lab import Host, Lab, run
+from testbed.network.servers import RelayProcess
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer, train_more_rounds, wait_for
 from tests.network.test_doctor import run_doctor
 from tests.network.test_faults import make_workers, start_and_connect, wait_converged
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ROOT, ControlledVolunteer, train_more_rounds, wait_for
 
 pytestmark = pytest.mark.long
-
-PORT = 3340
-
-
-class RelayProcess:
-    """A relay process on a lab host."""
-
-    def __init__(self, host: Host, *distances: str) -> None:
-        self._command = [*host.prefix, sys.executable, "-m", "tests.network.relay", f"{host.public}:{PORT}", *distances]
-
-    def start(self) -> None:
-        self._process = subprocess.Popen(self._command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-        assert self._process.stdout is not None
-        self.url = self._process.stdout.readline().strip()
-        assert self.url, "the relay exited before it was listening"
-
-    def kill(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        assert self._process.stdout is not None
-        self._process.stdout.close()
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,19 +18,12 @@ from spikemesh.run.keys import get_public_ticket
 from spikemesh.run.target import TICKET_NAME
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
-from tests.hang import wait_until
-from tests.network.lab import Host, Lab, run
-from tests.network.test_relay import RelayProcess, with_public_relays
+from testbed.hang import wait_until
+from testbed.network.lab import Host, Lab, run
+from testbed.network.servers import RelayProcess, serve_on_loopback
+from tests.network.test_relay import with_public_relays
 
 pytestmark = pytest.mark.long
-
-
-def serve_on_loopback(stack: ExitStack, host: Host, folder: Path) -> str:
-    command = [*host.prefix, sys.executable, "-u", "-m", "http.server", "--bind", "127.0.0.1", "-d", folder, "8000"]
-    server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-    stack.callback(server.kill)
-    assert server.stdout is not None and server.stdout.readline()
-    return "http://127.0.0.1:8000/"
 
 
 def count_credit(guest: NodeProcess) -> int:

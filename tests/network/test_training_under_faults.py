@@ -24,8 +24,8 @@ from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.network.lab import PUBLIC_PORT, Host, Lab, both_ways
-from tests.volunteers.processes import (
+from testbed.network.lab import PUBLIC_PORT, Host, Lab, both_ways
+from testbed.volunteers.processes import (
     ROOT,
     ControlledVolunteer,
     start_all,

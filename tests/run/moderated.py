@@ -23,8 +23,8 @@ from spikemesh.swarm.crdt import DEFAULT_INVITE, Record
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
-from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_update
+from testbed.hang import HANG_S
+from testbed.simulator.fixtures import make_update
 
 LOOPBACK: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1, "seed": 0}
 """The default seed follows from a random key, which would make losses differ between test runs."""

@@ -21,8 +21,8 @@ from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
-from tests.support.sealing import apply_action, seal_tail
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, make_identity, make_update
+from testbed.sealing import apply_action, seal_tail
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, make_identity, make_update
 
 SIZE = 3 * CHUNK_COORDINATES + 100
 THETA0 = np.linspace(-1, 1, SIZE, dtype=np.float32)

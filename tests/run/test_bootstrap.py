@@ -39,7 +39,7 @@ from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
 from spikemesh.utils.coordinates import TensorSpec
-from tests.support.sim.fixtures import ADMIN_KEY, INVITE, make_identity
+from testbed.simulator.fixtures import ADMIN_KEY, INVITE, make_identity
 
 NUM_COORDINATES = 1_300_000
 THETA0 = np.random.default_rng(3).standard_normal(NUM_COORDINATES, np.float32)

@@ -34,10 +34,10 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.system.files import TEMP_SUFFIX, temp_path
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
+from testbed.simulator.cluster import NumpyTrainer, make_virtual_volunteer
+from testbed.volunteers.join import create_fake_run
 from tests.run.file_kinds import DAMAGES, KINDS, Outcome, classify_files, damage_file
-from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
-from tests.volunteers.join import create_fake_run
 
 pytestmark = pytest.mark.long
 

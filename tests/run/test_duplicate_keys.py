@@ -21,9 +21,9 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
-from tests.support.sim import VirtualClock
+from testbed.simulator import VirtualClock
+from testbed.volunteers.join import create_fake_run
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
-from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 pytestmark = pytest.mark.long

@@ -14,7 +14,7 @@ import pytest
 from spikemesh.run.idle import BUSY_CORES, HOLD_PERIOD_S, HOLD_S, QUIET_S, SAMPLE_PERIOD_S, IdleDetector
 from spikemesh.utils.system import activity
 from spikemesh.utils.system.activity import CpuMeter, GpuMeter
-from tests.machine import IS_WINDOWS
+from testbed.machine import IS_WINDOWS
 
 GAME_S = range(100, 400)
 END_S = 600

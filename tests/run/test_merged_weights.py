@@ -20,8 +20,8 @@ from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.ledger import chunks
 from spikemesh.swarm.store import get_blob_path, view
 from spikemesh.swarm.store.database import OPEN_DATABASES
-from tests.hang import HANG_S, wait_until
-from tests.machine import IS_WINDOWS
+from testbed.hang import HANG_S, wait_until
+from testbed.machine import IS_WINDOWS
 from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
 from tests.support.budget import TINY_ROUND
 

@@ -14,10 +14,10 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.pause import BATTERY_PERIOD_S, Pause, PausePolicy, read_pause, write_pause
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.system.power import POWER_VARIABLE
-from tests import hang
+from testbed import hang
+from testbed.volunteers.join import create_fake_run
 from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
-from tests.volunteers.join import create_fake_run
 
 
 def test_pause_expires_by_wall_clock_despite_clock_changes(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from spikemesh.run.startup import load_ledger, open_node
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import folder_lock
-from tests.hang import wait_until
+from testbed.hang import wait_until
 from tests.run.file_kinds import classify_files, damage_file
 from tests.run.moderated import LOOPBACK, create_tiny_run, train
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures

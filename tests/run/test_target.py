@@ -21,8 +21,8 @@ from spikemesh.run import target
 from spikemesh.run.stop import stop_node
 from spikemesh.run.target import get_ticket_url, resolve_target
 from spikemesh.swarm.codec import PeerInfo, encode_ticket
-from tests.hang import HANG_S, wait_until
-from tests.support.sim.fixtures import peer_id
+from testbed.hang import HANG_S, wait_until
+from testbed.simulator.fixtures import peer_id
 
 OK = b"HTTP/1.0 200 OK\r\n\r\n"
 PEERS = [PeerInfo(id=peer_id(0), addresses=("127.0.0.1:1",))]

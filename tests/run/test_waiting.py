@@ -29,9 +29,9 @@ from spikemesh.swarm.codec import PeerInfo, Receipt, decode_ticket
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_info
-from tests.swarm.node.cluster import ROUND_TOKENS
+from testbed.simulator.cluster import ROUND_TOKENS
+from testbed.volunteers.join import create_fake_run
 from tests.swarm.sync.test_suspend import NIGHT_S
-from tests.volunteers.join import create_fake_run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 URL = "https://example.org/run"

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtime.models import write_tiny_models
+from testbed.runtime.models import write_tiny_models
 
 
 @pytest.fixture(scope="session")

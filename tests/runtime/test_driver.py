@@ -12,11 +12,11 @@ from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.model import ModelWeights, read_model_file, write_model_file
 from spikemesh.models.spiking.model.runtime_index import build_index
+from testbed.runtime.handmade import TOKENIZER
+from testbed.runtime.models import BASE, CONFIGS
+from testbed.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
+from testbed.runtime.reference import assert_runtime_matches_torch
 from tests.kernels.driver import require_commands
-from tests.models.spiking.inference.handmade import TOKENIZER
-from tests.models.spiking.inference.reference import assert_runtime_matches_torch
-from tests.runtime.models import BASE, CONFIGS
-from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, build_driver, run
 
 pytestmark = pytest.mark.long
 

@@ -11,11 +11,11 @@ import pytest
 
 import spikemesh
 from spikemesh.models.spiking.model import write_model_file
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
+from testbed.runtime.models import BASE
+from testbed.runtime.programs import RUNTIME, WARNINGS, run
+from testbed.runtime.reference import make_random_weights
 from tests.kernels.driver import require_commands
-from tests.models.spiking.inference.reference import make_random_weights
-from tests.runtime.models import BASE
-from tests.runtime.programs import RUNTIME, WARNINGS, run
 
 pytestmark = pytest.mark.long
 

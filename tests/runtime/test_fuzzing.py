@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from testbed.runtime.fuzzing import COMMANDS, fuzz, measure_coverage
+from testbed.runtime.programs import RUNTIME
 from tests.kernels.driver import require_commands
-from tests.runtime.fuzzing import COMMANDS, fuzz, measure_coverage
-from tests.runtime.programs import RUNTIME
 
 pytestmark = pytest.mark.long
 

@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from tests.soak.schedule import File, Kind, iter_background_kills, make_schedule
+from testbed.soak.schedule import File, Kind, iter_background_kills, make_schedule
 
 SEEDS = range(50)
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.soak.processes import take_sample
-from tests.soak.verdict import Observations, Sample, judge
+from testbed.soak.processes import take_sample
+from testbed.soak.verdict import Observations, Sample, judge
 
 GOOD = b"good"
 BANNED = b"banned"

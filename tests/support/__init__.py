@@ -1,1 +1,1 @@
-"""Code that tests and benchmarks share."""
+"""Code that several tests share."""

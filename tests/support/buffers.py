@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from spikemesh.swarm.codec import encode_tiles, read_delta
 from spikemesh.swarm.crdt import Buffers
 from spikemesh.utils.coordinates import BufferSpec
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, make_delta
+from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES, make_delta
 
 SPECS = (BufferSpec("count", "int64", ()), BufferSpec("mask", "bool", (2,)), BufferSpec("var", "float32", (2,)))
 BUFFER_GENESIS = replace(GENESIS, buffers=SPECS)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 PRELUDE = """
 import sys

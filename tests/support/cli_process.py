@@ -16,10 +16,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.hang import POLL_S
+from testbed.hang import POLL_S
 
 ROOT = Path(__file__).parents[2]
-IS_WINDOWS = sys.platform == "win32"  # Importing it from `tests.machine` would make each subprocess import pytest.
+IS_WINDOWS = sys.platform == "win32"  # Importing it from `testbed.machine` would make each subprocess import pytest.
 
 
 class CliProcess(subprocess.Popen[str]):

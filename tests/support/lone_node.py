@@ -16,8 +16,8 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import TensorSpec, Vector
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, make_identity, make_update
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, INVITE, make_identity, make_update
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 
 FOREIGN_STRIDE = 64
 

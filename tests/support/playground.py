@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, Worker, sync_playwright
 
 from docs.playground.build import PAGE, compile_runtime
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 
 class QuietHandler(SimpleHTTPRequestHandler):

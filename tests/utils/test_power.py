@@ -12,7 +12,7 @@ import pytest
 import wakepy
 
 from spikemesh.utils.system import power
-from tests import hang
+from testbed import hang
 
 
 def add_supply(folder: Path, **files: str) -> None:

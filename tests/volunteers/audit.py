@@ -13,9 +13,9 @@ from spikemesh.swarm.crdt import Accumulator, Replica, Update
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
-from tests.support.deltas import Delta, decode_delta, to_fixed_point
-from tests.support.sealing import get_visible
-from tests.volunteers.processes import ControlledVolunteer
+from testbed.deltas import Delta, decode_delta, to_fixed_point
+from testbed.sealing import get_visible
+from testbed.volunteers.processes import ControlledVolunteer
 
 
 def read_replica(folder: RunFolder) -> Replica:

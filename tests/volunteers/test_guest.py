@@ -25,11 +25,11 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli.name_prompt import ask_for_name
 from spikemesh.utils.files.lock import folder_lock, is_locked
 from spikemesh.utils.system.power import POWER_VARIABLE
-from tests import hang
-from tests.hang import HANG_S
-from tests.machine import needs_posix
+from testbed import hang
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
+from testbed.volunteers.join import create_fake_run
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
-from tests.volunteers.join import create_fake_run
 
 SPIKEMESH = sys.executable, "-m", "spikemesh"
 FOLLOW = "--no-train", "--bind", "127.0.0.1:0"

@@ -24,9 +24,9 @@ from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.clock import VirtualClock, VirtualTimeLoop
-from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+from testbed.simulator.clock import VirtualClock, VirtualTimeLoop
+from testbed.simulator.cluster import NumpyTrainer, make_virtual_volunteer
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 
 MAX_ROUND_S = 1.0
 

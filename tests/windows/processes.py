@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 TIMEOUT_S = 3 * HANG_S
 """Under Wine, each system call waits for another process. On a busy machine, importing torch thus takes minutes."""

@@ -11,7 +11,7 @@ import torch
 
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_records
-from tests.support import windows
+from testbed.installer import windows
 from tests.windows import train_attached
 from tests.windows.processes import Processes, is_private
 

@@ -11,10 +11,10 @@ import pytest
 
 import spikemesh
 from spikemesh.models.spiking.pretrained import find_model
-from tests.hang import HANG_S
-from tests.runtime.models import write_tiny_models
-from tests.runtime.programs import RUNTIME, TARGETS, WARNINGS, Target, build_driver, run
-from tests.support import windows
+from testbed.hang import HANG_S
+from testbed.installer import windows
+from testbed.runtime.models import write_tiny_models
+from testbed.runtime.programs import RUNTIME, TARGETS, WARNINGS, Target, build_driver, run
 
 COMPILER = "x86_64-w64-mingw32-gcc-posix"
 GUIDE = RUNTIME.parent / "docs" / "how-to" / "c-runtime.md"

@@ -10,11 +10,11 @@ import pytest
 
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.merged_weights import read_records
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
+from testbed.installer import windows
+from testbed.simulator.fixtures import make_delta
+from testbed.volunteers.join import create_fake_run
 from tests.run.moderated import add_update
-from tests.support import windows
-from tests.support.sim.fixtures import make_delta
-from tests.volunteers.join import create_fake_run
 
 
 @pytest.fixture

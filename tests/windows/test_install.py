@@ -13,11 +13,11 @@ import pytest
 
 from spikemesh.ui.site.release import fetch_release, read_origin
 from spikemesh.utils.system.install import format_install_commands
-from tests.hang import HANG_S, wait_until
-from tests.installer.host import PINS, Host, serve, write_stand_in_spikemesh
-from tests.installer.new_user import JOIN_OPTIONS, copy_dependencies, publish, run_organizer, wait_for_update
-from tests.installer.windows_user import WindowsUser, install_programs, offer_windows_python, write_program
-from tests.support import windows
+from testbed.hang import HANG_S, wait_until
+from testbed.installer import windows
+from testbed.installer.host import PINS, Host, serve, write_stand_in_spikemesh
+from testbed.installer.new_user import JOIN_OPTIONS, copy_dependencies, publish, run_organizer, wait_for_update
+from testbed.installer.windows_user import WindowsUser, install_programs, offer_windows_python, write_program
 
 pytestmark = pytest.mark.long
 

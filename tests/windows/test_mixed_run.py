@@ -41,8 +41,8 @@ from spikemesh.run.stop import stop_node
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES
 from spikemesh.utils.system.files import TEMP_SUFFIX
-from tests.hang import HANG_S
-from tests.support import windows
+from testbed.hang import HANG_S
+from testbed.installer import windows
 from tests.windows.processes import Processes, is_private
 
 OVERRIDES = {

@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 
 from spikemesh.kernels.merge.methods import METHODS
+from testbed.hang import HANG_S
+from testbed.installer import windows
 from tests.checkpoint.files import Raw, write_safetensors, write_shards
-from tests.hang import HANG_S
-from tests.support import windows
 
 OURS = "Zoë 模型"
 THEIRS = "andré [2]"  # Windows sorts it before `OURS`, and Linux after.

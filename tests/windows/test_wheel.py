@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import windows
+from testbed.installer import windows
 
 
 def test_wheel_needs_no_other_dll_and_has_the_license_of_mingw(tmp_path: Path) -> None:

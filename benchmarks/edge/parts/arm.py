@@ -9,7 +9,7 @@ from pathlib import Path
 from benchmarks.common.report import Report
 from benchmarks.edge.parts.shipped import BPB, MAX_LOSS_DIFFERENCE, score_in_torch
 from spikemesh.utils.units import nats_to_bits
-from tests.runtime.programs import TARGETS, build_driver, run
+from testbed.runtime.programs import TARGETS, build_driver, run
 
 
 def report_arm(report: Report, model_path: Path, documents: Sequence[bytes]) -> None:

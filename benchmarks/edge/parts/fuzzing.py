@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.report import Report
-from tests.runtime.fuzzing import fuzz, measure_coverage
+from testbed.runtime.fuzzing import fuzz, measure_coverage
 
 FINDING = ROOT / "build" / "finding.safetensors"
 

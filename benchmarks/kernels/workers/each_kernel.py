@@ -16,7 +16,7 @@ from benchmarks.kernels.workers.protocol import serve_steps
 from spikemesh.kernels import ALL_DTYPES, Method, combine, lif_backward, lif_forward
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, quantize, read_delta
 from spikemesh.swarm.crdt import Accumulator
-from tests.support.deltas import select_top_k
+from testbed.deltas import select_top_k
 
 LENGTH = 128
 BATCH = 8

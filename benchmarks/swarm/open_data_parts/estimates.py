@@ -24,7 +24,7 @@ from benchmarks.common.report import Report
 from benchmarks.model.support.processes import COMMAND
 from benchmarks.swarm.open_data_parts.hub import LOCATION, MadeUpDataset, serve_as_hub
 from spikemesh.lm.data.formats import MAX_SEGMENT_BYTES, ZSTD_SKIPPABLE_MAGICS, widen_to_large_segments
-from tests.support.dataset_server import DatasetServer, VirtualFile
+from testbed.network.dataset_server import DatasetServer, VirtualFile
 from tests.support.datasets import open_reader
 
 MAX_INIT_BYTES = 300e6

@@ -28,7 +28,7 @@ from benchmarks.common.corpora import Books
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset
-from tests.support.dataset_server import CUT_SHORT, HANG_UP, REPO, Content, DatasetServer, serve_dataset
+from testbed.network.dataset_server import CUT_SHORT, HANG_UP, REPO, Content, DatasetServer, serve_dataset
 
 LOCATION = f"hf:{REPO}"
 NUM_FILES = 50

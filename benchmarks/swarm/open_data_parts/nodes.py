@@ -30,7 +30,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
 from spikemesh.run.folder import DATA_CACHE, RunFolder
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
-from tests.support.dataset_server import Content, DatasetServer
+from testbed.network.dataset_server import Content, DatasetServer
 
 PRESET = "nano"
 TRAIN = load_preset(PRESET).train

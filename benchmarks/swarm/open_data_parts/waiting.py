@@ -23,7 +23,7 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train import stream_batches
-from tests.support.dataset_server import serve_dataset
+from testbed.network.dataset_server import serve_dataset
 
 TOKENS_PER_S = 19_000
 DURATION_S = 660.0

@@ -1,6 +1,6 @@
 """Flood one sealer with fresh keys while honest guests train, with real nodes in virtual time.
 
-The model is the toy of `tests.support.sim.guests`, whose sealer closes a batch every two seconds. Waits are therefore
+The model is the toy of `testbed.simulator.guests`, whose sealer closes a batch every two seconds. Waits are therefore
 reported in batches, which last longer with a larger model. Links have no limits on bandwidth or connections here.
 """
 
@@ -29,11 +29,11 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import MIN_ROUND_S
 from spikemesh.swarm.sync.rpc import call_peer
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import THETA0, make_update, peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
-from tests.swarm.node.cluster import Cluster
-from tests.swarm.transport.memory import MemoryTransport
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import THETA0, make_update, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.memory_transport import MemoryTransport
 
 ROUND_S = MIN_ROUND_S
 WARM_UP_ROUNDS = 6

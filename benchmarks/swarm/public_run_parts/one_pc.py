@@ -26,11 +26,11 @@ from spikemesh.swarm.pooling.limits import estimate_delta_bytes
 from spikemesh.swarm.pooling.link import HOME_LINK, Link
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.rpc import call_peer
-from tests.support.deltas import select_top_k
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import make_update
-from tests.support.sim.hostile_guests import connect, hold_permit
-from tests.support.sim.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
+from testbed.deltas import select_top_k
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.fixtures import make_update
+from testbed.simulator.hostile_guests import connect, hold_permit
+from testbed.simulator.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
 
 ROUND_S = 300.0
 PRESET = load_preset("1b", {"outer.round_s": ROUND_S})

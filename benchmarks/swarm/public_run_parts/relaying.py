@@ -2,7 +2,7 @@
 
 Guests have 50 Mbit/s, and sealers 100. The traffic includes the guests' own updates.
 
-The real nodes, poolers and submitters run on a toy model, which `tests.support.sim.public_swarm` scales. To keep the
+The real nodes, poolers and submitters run on a toy model, which `testbed.simulator.public_swarm` scales. To keep the
 simulation short, nodes compare their records 20 times less often than by default. That delays the pools, and the
 traffic of all gossip is multiplied by 20.
 """
@@ -23,9 +23,9 @@ from spikemesh.swarm.codec import Selection
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.uploads import Uploads
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.hostile_guests import MISCONDUCTS, hold_connection, hold_permit, misbehave
-from tests.support.sim.public_swarm import NUM_SEALERS, ROUND_S, PublicSwarm, scale_limits
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.hostile_guests import MISCONDUCTS, hold_connection, hold_permit, misbehave
+from testbed.simulator.public_swarm import NUM_SEALERS, ROUND_S, PublicSwarm, scale_limits
 
 GOSSIP_SLOWDOWN = 20
 MAX_DAILY_GB = 30.0

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import ROOT
-from tests.network.lab import Host
-from tests.support.dataset_server import DatasetServer
+from testbed.network.dataset_server import DatasetServer
+from testbed.network.lab import Host
 
 PORT = 8000
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from installer.build import choose_wheels
-from tests.installer.host import Host, serve
-from tests.installer.new_user import copy_dependencies, offer_linux_downloads
-from tests.installer.windows_user import offer_windows_python
-from tests.support import windows
+from testbed.installer import windows
+from testbed.installer.host import Host, serve
+from testbed.installer.new_user import copy_dependencies, offer_linux_downloads
+from testbed.installer.windows_user import offer_windows_python
 
 PORT = 8471
 """uv's caches know packages by their URL, so a fixed port keeps them useful."""

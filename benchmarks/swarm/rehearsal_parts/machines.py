@@ -14,10 +14,10 @@ from pathlib import Path
 from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
 from spikemesh.run.monitor.statistics import NodeStatistics, read_statistics
 from spikemesh.swarm.clock import NICENESS
-from tests.hang import HANG_S
-from tests.installer.windows_user import WindowsUser
-from tests.network.lab import Host
-from tests.support import windows
+from testbed.hang import HANG_S
+from testbed.installer import windows
+from testbed.installer.windows_user import WindowsUser
+from testbed.network.lab import Host
 
 INSTALL_TIMEOUT_S = 4 * HANG_S
 SHARED_VARIABLES = {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains", "OMP_NUM_THREADS": "1"}

@@ -21,7 +21,7 @@ from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.utils.system.process import usable_cores
-from tests.installer.host import Host
+from testbed.installer.host import Host
 
 FIRST_BUDGET_SHARE = 0.6
 RAISE_AT = 0.45

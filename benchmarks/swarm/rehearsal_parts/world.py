@@ -15,9 +15,9 @@ from typing import Any
 from benchmarks.swarm.rehearsal_parts.data_server import DataServer
 from benchmarks.swarm.rehearsal_parts.machines import Attacker, Machine, Server, WindowsMachine
 from spikemesh.run.monitor.statistics import NodeStatistics
-from tests.installer.windows_user import install_programs
-from tests.network.lab import Lab, both_ways
-from tests.network.test_relay import RelayProcess
+from testbed.installer.windows_user import install_programs
+from testbed.network.lab import Lab, both_ways
+from testbed.network.servers import RelayProcess
 
 POLL_S = 0.25
 STALL_S = 900.0

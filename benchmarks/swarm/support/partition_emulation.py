@@ -20,7 +20,7 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.chunks import WeightsView
 from spikemesh.utils.coordinates import TensorSpec
-from tests.support.sim.fixtures import GENESIS, peer_id
+from testbed.simulator.fixtures import GENESIS, peer_id
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
 Sealers = Literal["neither", "first", "second", "both"]

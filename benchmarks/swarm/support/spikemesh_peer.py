@@ -26,7 +26,7 @@ from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_d
 from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_address
-from tests.support.deltas import select_top_k
+from testbed.deltas import select_top_k
 
 TOPK_FRACTION = 0.25
 WEIGHT = 512

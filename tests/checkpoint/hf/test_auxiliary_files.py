@@ -17,8 +17,8 @@ from spikemesh.checkpoint.hf import auxiliary_files
 from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import shorten_cache_paths
+from testbed.machine import IS_WINDOWS, needs_posix
 from tests.checkpoint.files import f32, list_leftovers, read_safetensors, values, write_safetensors
-from tests.machine import IS_WINDOWS, needs_posix
 
 FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "merges.txt", "chat_template.jinja")
 EXTRA_FILES = (

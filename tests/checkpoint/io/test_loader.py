@@ -15,6 +15,7 @@ import torch
 from spikemesh.checkpoint import inspect, merge, open_checkpoint
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import ALL_DTYPES
+from testbed.machine import IS_WINDOWS, count_open_files, needs_posix
 from tests.checkpoint.files import (
     Raw,
     Tensors,
@@ -27,7 +28,6 @@ from tests.checkpoint.files import (
     write_shards,
     write_torch,
 )
-from tests.machine import IS_WINDOWS, count_open_files, needs_posix
 
 TENSORS = {"w": f32(1, 2), "ids": i64(3)}
 

@@ -23,10 +23,10 @@ from spikemesh.checkpoint.io import torch_file
 from spikemesh.checkpoint.io.loader import MAX_INDEX_BYTES
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.system.process import USER_SIGNAL, signal_main_thread
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix, require_posix
 from tests.checkpoint.attacks import safetensors_files, torch_files
 from tests.checkpoint.files import f32, i64, write_safetensors, write_shards
-from tests.hang import HANG_S
-from tests.machine import needs_posix, require_posix
 
 NAMES = {"safetensors": "a.safetensors", "torch": "a.pt"}
 VALID = {"safetensors": safetensors_files.pack_file(safetensors_files.VALID), "torch": torch_files.VALID}

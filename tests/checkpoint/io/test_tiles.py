@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from spikemesh.checkpoint.io.tiles import PAGE_BYTES, Buffers, Tile, iter_tiles, parallel_for_each
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 THREADS = [1, 2, 4, None]
 

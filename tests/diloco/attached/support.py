@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 import spikemesh
-from tests import hang
+from testbed import hang
 
 LOOPBACK = {"bind": "127.0.0.1:0"}
 INPUTS = torch.randn(32, 8, generator=torch.Generator().manual_seed(1))

@@ -13,7 +13,7 @@ from torch.optim.adam import adam
 from spikemesh.diloco.attached import hooks
 from spikemesh.diloco.attached.node import AttachedNode
 from spikemesh.notices import Code
-from tests import hang
+from testbed import hang
 from tests.diloco.attached.support import Loop, make_model
 from tests.support.logs import find_logged
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 import spikemesh
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.crdt import Update
-from tests import hang
+from testbed import hang
 from tests.diloco.attached.support import Loop
 
 pytestmark = pytest.mark.long

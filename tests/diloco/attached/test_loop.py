@@ -23,9 +23,9 @@ from spikemesh.notices import Code
 from spikemesh.run.node_thread import find_node
 from spikemesh.run.stop import stop_node
 from spikemesh.swarm.ledger.ledger import Ledger
-from tests import hang
+from testbed import hang
+from testbed.hang import HANG_S
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
-from tests.hang import HANG_S
 from tests.support.logs import find_logged, list_logged_field
 from tests.swarm.codec.test_messages import TICKET
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture

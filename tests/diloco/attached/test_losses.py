@@ -14,7 +14,7 @@ from torch import Tensor, nn
 import spikemesh
 from spikemesh.diloco.rounds import regressions
 from spikemesh.notices import Code, Notice
-from tests import hang
+from testbed import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.support.logs import find_logged
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture

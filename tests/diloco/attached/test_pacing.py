@@ -19,7 +19,7 @@ from spikemesh.diloco.round_length import RoundLength
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.sync.peers import Peer
 from spikemesh.swarm.transport import PeerAddress
-from tests import hang
+from testbed import hang
 from tests.diloco.attached.support import Loop
 from tests.support.logs import find_logged, list_logged_field
 

@@ -15,9 +15,9 @@ import spikemesh
 from benchmarks.swarm.support import attached_ranks
 from benchmarks.swarm.support.attached_scripts import EXAMPLES, ROOT, count_added_lines, run_workers
 from spikemesh.run.merged_weights import read_merged_weights
-from tests import hang
+from testbed import hang
+from testbed.machine import skip_unsupported
 from tests.diloco.attached.support import LOOPBACK, get_relative_error
-from tests.machine import skip_unsupported
 
 pytestmark = pytest.mark.long
 

@@ -23,7 +23,7 @@ from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.errors import DataError, DuplicateKey, StoreBusy
 from spikemesh.notices import Code
-from tests import hang
+from testbed import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, get_relative_error, make_model
 from tests.support.logs import find_logged, list_logged_field
 

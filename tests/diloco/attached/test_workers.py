@@ -26,12 +26,12 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import BlobPart, decode_message
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests import hang
+from testbed import hang
+from testbed.deltas import decode_delta
+from testbed.volunteers.join import create_fake_run
 from tests.diloco.attached.support import LOOPBACK, Loop, make_model
-from tests.support.deltas import decode_delta
 from tests.support.logs import find_logged, list_logged_field
 from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
-from tests.volunteers.join import create_fake_run
 
 
 @pytest.mark.long

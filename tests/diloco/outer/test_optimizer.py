@@ -25,7 +25,7 @@ from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tenso
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch, write_file_atomic
-from tests.support.deltas import decode_delta
+from testbed.deltas import decode_delta
 
 SIZE = 512
 

@@ -18,8 +18,8 @@ from spikemesh.errors import UpdateWithheld
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt import Roster, Settings
 from spikemesh.swarm.crdt.moderation import BanInvite, BanKey, Steer
-from tests.support.sim.fixtures import make_update, peer_id
-from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
+from testbed.simulator.cluster import ROUND_TOKENS, make_budget_genesis
+from testbed.simulator.fixtures import make_update, peer_id
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 

@@ -14,7 +14,7 @@ from spikemesh.diloco.rounds.participation import (
 from spikemesh.errors import StoreCorrupt
 from spikemesh.swarm.crdt import PoolEntry, RecordSet
 from spikemesh.swarm.crdt.moderation import BanKey
-from tests.support.sim.fixtures import make_entry
+from testbed.simulator.fixtures import make_entry
 from tests.swarm.crdt.builders import ADA, FOUNDER, START, apply, make_pool, make_record
 
 GUESTS = [number.to_bytes(32, "big") for number in range(200)]

@@ -16,9 +16,9 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
-from tests.support.sim.fixtures import THETA0, make_entry, make_pool_update, make_update, peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS
-from tests.swarm.node.cluster import USER_PAUSE, Cluster, LimitedRounds, run_in_cluster
+from testbed.simulator.cluster import USER_PAUSE, Cluster, LimitedRounds, run_in_cluster
+from testbed.simulator.fixtures import THETA0, make_entry, make_pool_update, make_update, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS
 
 NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
 ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))

@@ -11,8 +11,8 @@ import pytest
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt.moderation import Rollback
 from spikemesh.swarm.node import Node
-from tests.support.sealing import get_visible
-from tests.swarm.node.cluster import make_budget_genesis
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import make_budget_genesis
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 

@@ -23,9 +23,8 @@ from spikemesh.swarm.clock import NICENESS, make_low_priority_thread, run_in_thr
 from spikemesh.swarm.codec import LazyTensor
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import THETA0, make_identity, make_update
-from tests.swarm.node.cluster import (
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import (
     USER_PAUSE,
     Cluster,
     NumpyTrainer,
@@ -33,6 +32,7 @@ from tests.swarm.node.cluster import (
     make_virtual_volunteer,
     run_in_cluster,
 )
+from testbed.simulator.fixtures import THETA0, make_identity, make_update
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 

@@ -19,8 +19,8 @@ from spikemesh.kernels.delta import delta
 from spikemesh.kernels.delta.codes import GROUP_VALUES, MAX_SCALE, decode_fixed_point, num_groups
 from spikemesh.swarm.codec import DENSE, TOP_K, Codebook
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, compute_chunk_sizes
+from testbed.reference_kernels import delta as delta_reference
 from tests.kernels.implementations import COMPILED, using
-from tests.support.reference_kernels import delta as delta_reference
 
 CHUNK = CHUNK_COORDINATES
 GUARD = 67

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from spikemesh.lm.data import files, formats, listing, reader, stream
-from tests.support.dataset_server import DatasetServer, serve_dataset
+from testbed.network.dataset_server import DatasetServer, serve_dataset
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from spikemesh.lm.data.documents import ConcatenatedText, FileSlice, Source
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream, SpanStream, TextPieces
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer
 from spikemesh.lm.tokenizer.bpe import BLOCK_BYTES
-from tests.support.tokenizer import TOKENIZER, make_tokenizer
+from testbed.runtime.tokenizer import TOKENIZER, make_tokenizer
 
 LINES = [f"the line {number:04} is in the text because of 語\n".encode() for number in range(600)]
 """Each has the same size and a number of its own, so a sequence shows where it was read."""

@@ -19,7 +19,7 @@ from spikemesh.lm.data.documents import ConcatenatedText, FileSlice
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.listing import DataFile, Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
-from tests.machine import IS_WINDOWS, needs_posix
+from testbed.machine import IS_WINDOWS, needs_posix
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files
 
 TEXT = b"".join(b"line %d of a text that somebody wrote\n" % n for n in range(4000))

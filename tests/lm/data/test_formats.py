@@ -17,7 +17,7 @@ from pyarrow import ipc, parquet
 from spikemesh.errors import DataError, MissingPackage
 from spikemesh.lm.data import Corpus, DocumentStream
 from spikemesh.lm.dataset_setup import describe_corpus
-from tests.support.dataset_server import REPO, DatasetServer
+from testbed.network.dataset_server import REPO, DatasetServer
 from tests.support.datasets import to_parquet
 
 GERMAN = "Über den Wolken muß die Freiheit wohl grenzenlos sein.\n" * 700

@@ -11,7 +11,7 @@ from spikemesh.errors import DataError
 from spikemesh.lm.data import DocumentStream, hub
 from spikemesh.lm.data.listing import DataFile, Hub
 from spikemesh.lm.data.sources import list_dataset
-from tests.support.dataset_server import COMMIT, REPO, DatasetServer
+from testbed.network.dataset_server import COMMIT, REPO, DatasetServer
 
 Publish = Callable[[str], None]
 

@@ -22,9 +22,9 @@ from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset_setup import choose_founder_options
 from spikemesh.run.target import fetch_ticket
 from spikemesh.ui.cli.commands.doctor import network
-from tests.installer.host import write_certificate
-from tests.network.relay import Relay
-from tests.support.dataset_server import COMMIT, REPO, DatasetServer
+from testbed.installer.host import write_certificate
+from testbed.network.dataset_server import COMMIT, REPO, DatasetServer
+from testbed.network.relay import Relay
 from tests.support.proxy import Proxy, serve_proxy
 
 pytestmark = pytest.mark.long

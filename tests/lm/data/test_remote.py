@@ -22,8 +22,9 @@ from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset, read_run_dataset
 from spikemesh.utils.files.hub import join_locations
+from testbed.network.dataset_server import COMMIT, CUT_SHORT, MAINTENANCE_PAGE, REPO, DatasetServer, serve_dataset
+from testbed.simulator.fixtures import GENESIS
 from tests.s3_server import s3_server, use_s3
-from tests.support.dataset_server import COMMIT, CUT_SHORT, MAINTENANCE_PAGE, REPO, DatasetServer, serve_dataset
 from tests.support.datasets import (
     ENCODERS,
     make_rows,
@@ -33,7 +34,6 @@ from tests.support.datasets import (
     to_parquet,
     write_files,
 )
-from tests.support.sim.fixtures import GENESIS
 
 pytestmark = pytest.mark.usefixtures("nothing_held_out")
 

@@ -18,7 +18,7 @@ from spikemesh.lm.data import Corpus, TokenizedText, corpus, formats
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.estimate import estimate_dataset
 from spikemesh.lm.presets import load_preset
-from tests.support.dataset_server import REPO, DatasetServer, VirtualFile
+from testbed.network.dataset_server import REPO, DatasetServer, VirtualFile
 from tests.support.datasets import ENCODERS, find_numbers, make_rows, open_reader, to_json_lines, to_text, write_files
 
 ROWS = make_rows(range(8000))

@@ -28,8 +28,8 @@ from spikemesh.lm.train.modules import MODULE_LOCK
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
+from testbed.runtime.tokenizer import TOKENIZER
 from tests.lm.families.conftest import TEXT
-from tests.support.tokenizer import TOKENIZER
 
 pytestmark = pytest.mark.long
 

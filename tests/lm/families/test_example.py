@@ -22,7 +22,7 @@ from spikemesh.lm.train.evaluation import score_documents
 from spikemesh.lm.train.modules import seeded
 from spikemesh.lm.train.ngram_baseline import bigram_loss
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.lm.families.conftest import EXAMPLE, write_source
 
 pytestmark = pytest.mark.long

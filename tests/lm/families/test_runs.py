@@ -15,7 +15,7 @@ import pytest
 import spikemesh
 from spikemesh.errors import ModelMismatch
 from spikemesh.run.merged_weights import read_merged_weights
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
 from tests.lm.families.conftest import EXAMPLE, SOURCE, TEXT, write_source
 from tests.run.moderated import LOOPBACK, join_elsewhere, train
 from tests.test_docs_examples import ROOT, iter_commands
@@ -104,7 +104,7 @@ def test_torchrun_takes_the_file(created: spikemesh.Run, tmp_path: Path) -> None
 
 @pytest.mark.usefixtures("short_join")
 def test_the_guide_works(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`tests/installer/new_user.py` builds the guide's installer."""
+    """`testbed/installer/new_user.py` builds the guide's installer."""
     monkeypatch.chdir(tmp_path)
     page = (ROOT / "docs" / "how-to" / "own-architecture.md").read_text()
     (source,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

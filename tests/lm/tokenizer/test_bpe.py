@@ -24,10 +24,10 @@ from spikemesh.models.spiking.model import MODEL_KEY, ModelConfig, read_model_fi
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.swarm.codec import decode_genesis, encode_genesis, read_metadata, read_tensor_file, write_tensors
 from spikemesh.swarm.crdt import Genesis
+from testbed.runtime.tokenizer import TOKENIZER
 from tests.lm.tokenizer.strategies import any_bytes, tokenizers
 from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.models.spiking.model.test_file_format import make_weights
-from tests.support.tokenizer import TOKENIZER
 from tests.swarm.codec.examples import GENESIS
 
 MAX_WORD_BYTES = 129

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE, Tokenizer
 from spikemesh.lm.tokenizer.bpe import MAX_TOKEN_BYTES
 from spikemesh.lm.tokenizer.library import MIN_FREQUENCY, describe_tokenizer, learn_tokenizer
+from testbed.runtime.tokenizer import make_tokenizer
 from tests.lm.tokenizer.strategies import tokenizers, valid_texts
-from tests.support.tokenizer import make_tokenizer
 
 SAMPLE = Path(argparse.__file__).read_bytes()[:20_000].splitlines(keepends=True)
 

@@ -35,10 +35,10 @@ from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.models.spiking.model.weights import Floats
 from spikemesh.notices import Notice
 from spikemesh.swarm.crdt.moderation import Rollback
-from tests import hang
+from testbed import hang
+from testbed.simulator.cluster import USER_PAUSE
 from tests.lm.train.test_trainer import HEAD_NAME, get_adam_state
 from tests.support.lone_node import open_lone_node, receive_foreign_update
-from tests.swarm.node.cluster import USER_PAUSE
 
 CONFIG = TrainConfig(inner_steps=8, batch_size=1, seq_len=16, learning_rate=0.001, warmup_steps=2).with_num_updates(3)
 LAG_STEPS = 2

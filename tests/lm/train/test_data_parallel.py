@@ -15,7 +15,7 @@ from benchmarks.swarm.support.attached_ranks import ENVIRONMENT
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, data_parallel
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 
 def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> list[int]:

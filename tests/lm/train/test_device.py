@@ -18,7 +18,7 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, device, plan_training
 from spikemesh.lm.train.device import plan_screening
 from spikemesh.lm.train.memory import estimate_device_bytes, estimate_screening_bytes
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 AUTO = {"device": "auto", "precision": "auto"}
 

@@ -10,8 +10,8 @@ import torch
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.train import Batch, TrainConfig, TrainingStep
 from spikemesh.models.spiking.model import ModelConfig, initialize
+from testbed.runtime.tokenizer import make_tokenizer
 from tests.lm.train.reference import on_device
-from tests.support.tokenizer import make_tokenizer
 
 GOLDEN = (4.75213, 4.91194, 3.48845, 2.25414, 2.00932, 1.77136, 1.48080, 1.46952)
 TOLERANCE = 1e-2

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 SCREEN_IN_FOUR_THREADS = """
 from concurrent.futures import ThreadPoolExecutor

@@ -19,8 +19,8 @@ from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.models.spiking.model import initialize
 from spikemesh.swarm.codec import WEIGHT_ONE
+from testbed.deltas import decode_delta
 from tests.lm.train.test_trainer import finish_round, get_live_weights, make_remote_update, round_trip_state
-from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
 

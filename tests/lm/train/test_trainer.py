@@ -17,8 +17,8 @@ from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
+from testbed.deltas import decode_delta
 from tests.lm.train.gru import GruFamily
-from tests.support.deltas import decode_delta
 
 MakeTrainer = Callable[..., Trainer]
 HEAD_NAME = "head.w_out.weight"

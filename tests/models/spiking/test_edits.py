@@ -21,7 +21,7 @@ from spikemesh.models.spiking.layers import LIF
 from spikemesh.models.spiking.layers.copy_head import CopyHead
 from spikemesh.models.spiking.layers.recurrence import GatedRecurrence
 from spikemesh.models.spiking.model import blocks, fused_check
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
 from tests.models.spiking.model.conftest import VARIANTS
 from tests.models.test_any_family import sample_for_dashboard, score_as_sealer
 from tests.run.moderated import create_tiny_run

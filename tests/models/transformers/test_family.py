@@ -21,8 +21,8 @@ from spikemesh.models.transformers.architecture import load_pretrained, try_conf
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec.compression import MIN_SENT_VALUE
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
+from testbed.simulator.fixtures import GENESIS
 from tests.models.transformers.tiny import CONTEXT_LENGTH, OPTIONS, edit_json, save_model
-from tests.support.sim.fixtures import GENESIS
 
 pytestmark = pytest.mark.long
 

@@ -17,7 +17,7 @@ from spikemesh.lm.registry import unpack_files
 from spikemesh.lm.validation import load_validation_set
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
 from tests.models.transformers.tiny import OPTIONS, make_chat, save_model, write_rows
 from tests.run.moderated import LOOPBACK, join_elsewhere
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process

@@ -20,10 +20,10 @@ from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity
 from spikemesh.ui.demo.processes import LocalSwarm
+from testbed.simulator.fixtures import make_delta, peer_id
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer, wait_for
 from tests.run.moderated import BOB, add_update, set_options
-from tests.support.sim.fixtures import make_delta, peer_id
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 NUM_BUDGETS = 3
 FEW_ROUNDS = 2

@@ -13,7 +13,7 @@ import spikemesh
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity
-from tests.hang import wait_until
+from testbed.hang import wait_until
 from tests.run.moderated import LAPTOP, add_update, join_elsewhere, make_noise, open_stopped_ledger
 from tests.run.restore.keeping import make_wrong_sum
 

@@ -11,7 +11,7 @@ import spikemesh
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.hang import wait_until
+from testbed.hang import wait_until
 from tests.run.admin.absent_admin import (
     NUM_BUDGETS,
     count_digests,

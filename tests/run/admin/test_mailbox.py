@@ -20,10 +20,10 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.ui.dashboard.state import StateReader
 from spikemesh.utils.files.lock import folder_lock
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
+from testbed.volunteers.join import create_fake_run
 from tests.run.moderated import LOOPBACK, set_options
 from tests.ui.demo.statistics import make_statistics
-from tests.volunteers.join import create_fake_run
 
 
 @pytest.fixture

@@ -26,14 +26,14 @@ from spikemesh.swarm.crdt import BlobRef, Manifest, RecordSet, SignedManifest
 from spikemesh.swarm.crdt.moderation import RemoveSealer, Retract, decide
 from spikemesh.swarm.roles.admin import Change
 from spikemesh.swarm.transport import PeerAddress
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import make_delta, make_identity, make_proof, peer_id
+from testbed.volunteers.join import create_fake_run
 from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, add_update, open_stopped_ledger, set_options
 from tests.run.restore.keeping import Keeping, make_wrong_sum
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import make_delta, make_identity, make_proof, peer_id
-from tests.swarm.node.cluster import Cluster
 from tests.ui.cli.conftest import Run, run  # noqa: F401
-from tests.volunteers.join import create_fake_run
 
 pytestmark = pytest.mark.long
 

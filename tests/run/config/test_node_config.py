@@ -29,9 +29,9 @@ from spikemesh.run.damage import restore_files
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join
 from spikemesh.utils.files.lock import folder_lock
+from testbed.volunteers.join import create_fake_run
 from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
-from tests.volunteers.join import create_fake_run
 
 BIND = "127.0.0.1:0"
 ROOT = Path.cwd().anchor

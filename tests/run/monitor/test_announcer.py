@@ -18,7 +18,7 @@ from spikemesh.run.monitor.statistics import SettingsChange, WorkerStatistics
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.transport.relays import Relays
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
-from tests.support.sim import VirtualClock, run_in_virtual_time
+from testbed.simulator import VirtualClock, run_in_virtual_time
 from tests.ui.demo import statistics
 
 MISSING_FOLDER = Path("/nonexistent")

@@ -9,7 +9,7 @@ import pytest
 
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.monitor.collect import collect_statistics
-from tests.support.sim.guests import QuadraticModel
+from testbed.simulator.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.roles.test_pooler import GUEST, join_guest, run_public

@@ -26,11 +26,11 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import sealer
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.gossip import GossipConfig
+from testbed.sealing import seal_tail
+from testbed.simulator import VirtualClock, run_in_virtual_time
+from testbed.simulator.fixtures import ADMIN_KEY, make_identity, make_update
 from tests.run.monitor.test_announcer import make_statistics
 from tests.run.restore.keeping import make_disguised_erasure
-from tests.support.sealing import seal_tail
-from tests.support.sim import VirtualClock, run_in_virtual_time
-from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 MINUTE_S = 60.0

@@ -9,8 +9,8 @@ import numpy as np
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.statistics import MAX_LOSSES, DatasetStatistics, LossPoint
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
-from tests.support.sim.fixtures import make_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 
 
 def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:

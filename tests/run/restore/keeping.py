@@ -17,7 +17,7 @@ from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
-from tests.support.sim.fixtures import ADMIN_KEY, make_update
+from testbed.simulator.fixtures import ADMIN_KEY, make_update
 
 BUDGET_BYTES = 10**9
 

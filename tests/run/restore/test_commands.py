@@ -27,7 +27,7 @@ from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
 from tests.run.moderated import LOOPBACK, PoisonedRun
 from tests.run.restore.keeping import make_disguised_erasure, make_wrong_sum
 from tests.ui.cli.conftest import Run, run  # noqa: F401

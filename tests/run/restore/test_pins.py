@@ -15,10 +15,10 @@ from spikemesh.swarm.crdt import BlobRef, RecordSet
 from spikemesh.swarm.crdt.moderation import AddInvite, Draft, Retract, Rollback, decide, decide_restore
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
+from testbed.sealing import apply_action, get_visible
+from testbed.simulator.fixtures import ADMIN_KEY
 from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, make_disguised_erasure, make_wrong_sum
-from tests.support.sealing import apply_action, get_visible
-from tests.support.sim.fixtures import ADMIN_KEY
 
 
 def train(ledger: Ledger, num_sealed: int = 3, num_unsealed: int = 1) -> None:

@@ -23,10 +23,10 @@ from spikemesh.swarm.crdt.moderation import AddInvite
 from spikemesh.swarm.crdt.sealing import seal as draft_seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import get_blob_path
+from testbed.sealing import apply_action
+from testbed.simulator.fixtures import ADMIN_KEY, make_identity, make_update
 from tests.run.pruning_node import contribute, seal
 from tests.run.restore.keeping import Keeping, sign_erased
-from tests.support.sealing import apply_action
-from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update
 
 STRANGER = 9
 

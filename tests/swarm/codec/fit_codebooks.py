@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.kernels.delta.codes import GROUP_VALUES, SCALE_UNITS
-from tests.support.deltas import select_top_k
-from tests.support.reference_kernels.delta import SCALE_CANDIDATES
+from testbed.deltas import select_top_k
+from testbed.reference_kernels.delta import SCALE_CANDIDATES
 
 Floats = npt.NDArray[np.float64]
 

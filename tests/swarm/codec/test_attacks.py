@@ -35,8 +35,8 @@ from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.decisions import split_roster
 from spikemesh.swarm.codec.pages import decode_page
 from spikemesh.swarm.crdt.history import pack_records
+from testbed.deltas import decode_delta
 from tests.kernels.implementations import ALL, using
-from tests.support.deltas import decode_delta
 from tests.swarm.codec.attacks import decisions, deltas, genesis, manifests, messages, records
 from tests.swarm.codec.examples import (
     CHUNK,

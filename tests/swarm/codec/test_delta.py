@@ -18,8 +18,8 @@ from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode
 from spikemesh.swarm.codec.quantizer import CODEBOOKS
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.utils.coordinates import find_chunk_bounds
-from tests.support.deltas import decode_delta, to_fixed_point
-from tests.support.reference_kernels import positions as positions_reference
+from testbed.deltas import decode_delta, to_fixed_point
+from testbed.reference_kernels import positions as positions_reference
 from tests.swarm.codec.examples import CHUNK, DELTA, GOLDEN, random_delta, random_delta_at
 
 SPEC = Path(__file__).parents[3] / "docs" / "design" / "wire-format.md"

@@ -16,7 +16,7 @@ from spikemesh.swarm import codec
 from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, TiledTopK
 from spikemesh.swarm.codec.quantizer import CODEBOOKS
 from spikemesh.swarm.crdt import FIXED_POINT_BITS
-from tests.support.deltas import select_top_k
+from testbed.deltas import select_top_k
 from tests.swarm.codec import fit_codebooks
 
 EXPONENT = -26

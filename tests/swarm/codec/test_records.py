@@ -49,7 +49,7 @@ from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, MAX_POOL_ENTRIES
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
-from tests.support.sim.fixtures import describe_pool
+from testbed.simulator.fixtures import describe_pool
 from tests.swarm.codec.examples import (
     ADMIN,
     ADMIN_KEY,

@@ -26,8 +26,8 @@ from spikemesh.swarm.crdt import (
 )
 from spikemesh.swarm.crdt.moderation import Action, Draft, decide
 from spikemesh.swarm.crdt.sealing import seal
-from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, RUN_ID, describe_pool
+from testbed.deltas import Delta
+from testbed.simulator.fixtures import GENESIS, RUN_ID, describe_pool
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 NO_SIGNATURE = bytes(64)

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from spikemesh.swarm.codec import encode_delta, read_delta
 from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, ArrayChunk
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from testbed.deltas import Delta
 from tests.kernels.implementations import ALL, using
-from tests.support.deltas import Delta
 from tests.swarm.codec.examples import random_delta
 from tests.swarm.crdt.builders import MAX_VALUE, make_delta
 

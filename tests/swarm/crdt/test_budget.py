@@ -15,7 +15,7 @@ from spikemesh.swarm.crdt import Decision, DecisionBody, Manifest, RecordSet, Se
 from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback, Steer, decide
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.ui.cli.render.moderation import confirm_preview
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_entry
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_entry
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, Seal, apply, make_manifest, make_pool, make_record
 from tests.swarm.crdt.test_pools import GUESTS, seal_and_follow
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from spikemesh.swarm.crdt import WEIGHT_ONE, Buffers, Record, Update
 from spikemesh.swarm.crdt.buffers import EMPTY_FOLD, NO_BUFFERS, compute_model_digest
+from testbed.simulator.fixtures import make_update
 from tests.support.buffers import make_buffers
-from tests.support.sim.fixtures import make_update
 
 weights = st.integers(1, WEIGHT_ONE)
 floats = st.floats(width=32, allow_nan=False, allow_subnormal=False)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from spikemesh.swarm.codec import sign_record
 from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, BlobRef, RecordSet, Replica, start_comparison
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
-from tests.support.deltas import Delta
+from testbed.deltas import Delta
 from tests.swarm.codec.examples import BODY, DECISION, GENESIS, KEY, RUN_ID
 
 NUM_COORDINATES = CHUNK_COORDINATES + 1000

@@ -22,7 +22,7 @@ from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import BlobRef, History, Manifest, Record, RecordSet, Removal, iter_terms
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.sealing import seal
-from tests.support.sim.fixtures import RUN_ID, make_entry
+from testbed.simulator.fixtures import RUN_ID, make_entry
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_manifest, make_pool, make_record
 
 MAX_LENGTH = 2 * PAGE_RECORDS + 20

@@ -13,8 +13,8 @@ from spikemesh.errors import ModerationError
 from spikemesh.swarm.crdt import Accumulator, Decision, Manifest, Record, RecordSet, Replica, Update, iter_terms
 from spikemesh.swarm.crdt.moderation import AddInvite, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
 from spikemesh.swarm.crdt.records import MAX_COUNTER
-from tests.support.deltas import Delta
-from tests.support.sealing import get_visible
+from testbed.deltas import Delta
+from testbed.sealing import get_visible
 from tests.swarm.crdt.builders import (
     ADA,
     BO,

@@ -22,8 +22,8 @@ from spikemesh.swarm.crdt.moderation import (
     decide,
     decide_restore,
 )
-from tests.support.sealing import get_removed, get_visible
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS
+from testbed.sealing import get_removed, get_visible
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS
 from tests.swarm.crdt.builders import (
     ADA,
     BO,

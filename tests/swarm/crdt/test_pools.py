@@ -18,7 +18,7 @@ from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback, decide, decide_restore
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER
 from spikemesh.swarm.crdt.sealing import seal
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_entry
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_entry
 from tests.swarm.crdt.builders import (
     ADA,
     BO,

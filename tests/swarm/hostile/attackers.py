@@ -21,7 +21,7 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_update
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attacks import agree_with
 
 PAUSE_S = 10.0

@@ -13,9 +13,9 @@ from spikemesh.swarm.codec.messages import MAX_PEERS
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Record, Replica, SyncMessage, make_push
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
-from tests.swarm.node.cluster import Cluster
-from tests.swarm.transport.memory import MemoryTransport
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import INVITE, RUN_ID, make_identity, make_update
+from testbed.simulator.memory_transport import MemoryTransport
 
 INITIAL_WEIGHTS = b"the initial weights: a blob that every node has, but that is not a delta"
 ATTACKER = 7

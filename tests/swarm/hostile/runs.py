@@ -34,15 +34,15 @@ from spikemesh.swarm.roles.guest_places import MIN_GRACE_S
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.utils.files.scratch import Blob
-from tests.support.deltas import decode_delta, to_fixed_point
-from tests.support.sealing import get_visible
-from tests.support.sim.disk import MemoryBucket
-from tests.support.sim.fixtures import GENESIS, INVITE, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
-from tests.support.sim.forgery import Forgery
-from tests.support.sim.guests import SIGNAL, QuadraticModel
+from testbed.deltas import decode_delta, to_fixed_point
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import Cluster, make_budget_genesis, run_in_cluster
+from testbed.simulator.disk import MemoryBucket
+from testbed.simulator.fixtures import GENESIS, INVITE, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
+from testbed.simulator.forgery import Forgery
+from testbed.simulator.guests import SIGNAL, QuadraticModel
+from testbed.simulator.memory_transport import MemoryTransport
 from tests.swarm.hostile.attacks import agree_with
-from tests.swarm.node.cluster import Cluster, make_budget_genesis, run_in_cluster
-from tests.swarm.transport.memory import MemoryTransport
 
 Backend = Literal["gossip", "bucket"]
 BACKENDS: tuple[Backend, ...] = ("gossip", "bucket")

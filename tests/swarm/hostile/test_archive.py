@@ -8,10 +8,10 @@ from pathlib import Path
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.crdt.moderation import BanKey, Rollback
 from spikemesh.swarm.sync.service import DeferredHandler
-from tests.support.sim.fixtures import make_delta, make_update, peer_id
-from tests.swarm.node.cluster import NumpyTrainer
+from testbed.simulator.cluster import NumpyTrainer
+from testbed.simulator.fixtures import make_delta, make_update, peer_id
+from testbed.simulator.memory_transport import MemoryTransport
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
-from tests.swarm.transport.memory import MemoryTransport
 
 
 def test_many_records_with_one_delta_push_out_only_one_delta() -> None:

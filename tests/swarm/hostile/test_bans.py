@@ -9,9 +9,9 @@ import pytest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanInvite, BanKey
 from spikemesh.swarm.sync import downloader as transfer
 from spikemesh.swarm.sync.catch_up import MAX_SOURCES
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import ADMIN_KEY, peer_id
-from tests.support.sim.forgery import Forgery
+from testbed.sealing import get_visible
+from testbed.simulator.fixtures import ADMIN_KEY, peer_id
+from testbed.simulator.forgery import Forgery
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
 
 INVITE = ADMIN_KEY.derive_invite("attacker")

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from spikemesh.swarm.codec import decode_message, encode_message
 from spikemesh.swarm.crdt import SyncMessage
-from tests.support.sim.fixtures import make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, agree_with
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 UPDATES = [make_update(1, seq) for seq in range(1, 6)]
 

@@ -20,10 +20,10 @@ from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.bucket.decisions import MAX_UNUSABLE_READS
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
-from tests.support.sim.fixtures import ADMIN_KEY, INVITE, RUN_ID, make_identity, make_update, peer_id
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import ADMIN_KEY, INVITE, RUN_ID, make_identity, make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, agree_with, assert_still_syncing
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, Attacker, Backend, Run, run_scenario
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
 PROMOTION = DecisionBody(run_id=RUN_ID, seq=1, num_updates=0, sealers=(peer_id(FIRST_KEY),))

@@ -15,14 +15,14 @@ from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
 from spikemesh.swarm.crdt import Rank, ResetRef, SyncMessage
 from spikemesh.swarm.crdt.sync import MAX_RECORDS_BYTES
-from tests.support.sim.fixtures import make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE
 from tests.swarm.hostile.attacks import ATTACKER, send_message
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 BLOB = b"a stored blob"
 BLOB_HASH = blake3(BLOB).digest()
-READ_BLOB = "tests.support.sim.disk.MemoryBlobs.read_range"
+READ_BLOB = "testbed.simulator.disk.MemoryBlobs.read_range"
 
 
 def make_sync(**fields: Any) -> SyncMessage:

@@ -26,9 +26,9 @@ from spikemesh.swarm.node import NON_MEMBER_TIMEOUT_S, Node
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.sync.service import MAX_NON_MEMBER_THREADS
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import make_update, peer_id
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, connect_sybils, delay_replies, forge_addresses
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 def keep_quiet(node: Node) -> None:

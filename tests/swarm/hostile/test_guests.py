@@ -12,9 +12,9 @@ from spikemesh.swarm.codec import Rejection, Submission
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
 from spikemesh.swarm.roles.schedule import get_max_update_tokens
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import THETA0, describe_pool, peer_id
-from tests.support.sim.guests import SimulatedGuest, to_signs
+from testbed.sealing import get_visible
+from testbed.simulator.fixtures import THETA0, describe_pool, peer_id
+from testbed.simulator.guests import SimulatedGuest, to_signs
 from tests.swarm.hostile.runs import FIRST_KEY, Attacker, Run, run_scenario
 
 GUEST = 20

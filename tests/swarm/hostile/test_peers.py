@@ -12,9 +12,9 @@ from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import make_identity, make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_identity, make_update
 from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 ID = (1).to_bytes(32, "big")
 ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))

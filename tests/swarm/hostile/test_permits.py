@@ -12,11 +12,11 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.transport import FairSemaphore
-from tests.support.sim.fixtures import INVITE, RUN_ID, make_identity, make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import INVITE, RUN_ID, make_identity, make_update
+from testbed.simulator.memory_transport import MemoryTransport
 from tests.swarm.hostile.attackers import Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update, push_records
-from tests.swarm.node.cluster import Cluster, run_in_cluster
-from tests.swarm.transport.memory import MemoryTransport
 
 NUM_SYBILS = 40
 

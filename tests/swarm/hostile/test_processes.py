@@ -31,13 +31,13 @@ from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.support.sim.fixtures import make_delta, peer_id
-from tests.support.sim.forgery import forge_manifest
+from testbed.simulator.fixtures import make_delta, peer_id
+from testbed.simulator.forgery import forge_manifest
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE, Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER
 from tests.volunteers.audit import audit
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
 
 MAX_LINES_A_MINUTE = 50
 """Maximum log lines per minute under attack, including those for startup and shutdown."""

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from spikemesh.errors import ModerationError
-from tests.support.sim.history import InvariantViolation
-from tests.support.sim.membership import run_random_history
+from testbed.simulator.history import InvariantViolation
+from testbed.simulator.membership import run_random_history
 
 SITUATIONS = {
     *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),

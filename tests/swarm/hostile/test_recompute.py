@@ -8,9 +8,9 @@ from spikemesh.notices import Code, Notice
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.catch_up import RECOMPUTE_PAUSE_S
-from tests.support.sim.fixtures import INVITE, make_update
+from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.fixtures import INVITE, make_update
 from tests.swarm.hostile.attacks import ATTACKER, forge_replica
-from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
 async def start_pair(cluster: Cluster, events: list[Notice]) -> tuple[Node, Node]:

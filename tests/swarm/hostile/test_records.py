@@ -21,8 +21,9 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.peers import THROTTLE_S
 from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.utils.coordinates import get_initial_shapes
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_identity, make_pool_update, make_update, peer_id
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_identity, make_pool_update, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
     INITIAL_WEIGHTS,
@@ -30,7 +31,6 @@ from tests.swarm.hostile.attacks import (
     forge_update,
     push_records,
 )
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
 from spikemesh.swarm.sync.bucket.manifests import MAX_MANIFEST_READS
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import INVITE, describe_pool, make_identity, peer_id
-from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
+from testbed.sealing import get_visible
+from testbed.simulator.fixtures import INVITE, describe_pool, make_identity, peer_id
+from testbed.simulator.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, NEWCOMER, Attacker, Backend, Run, run_scenario
 
 SEALER = make_identity(FIRST_KEY)

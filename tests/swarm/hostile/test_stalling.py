@@ -15,10 +15,10 @@ from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
 from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, Node
 from spikemesh.swarm.sync import catch_up
 from spikemesh.swarm.sync.catch_up import STALL_S
-from tests.support.sim.fixtures import make_update, peer_id
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update, peer_id
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies
 from tests.swarm.hostile.test_followers import keep_quiet
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 async def start_sealer(cluster: Cluster, admin: Node) -> Node:

@@ -21,9 +21,10 @@ from spikemesh.swarm.crdt import Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import ADMIN_KEY, make_identity
-from tests.support.sim.forgery import Forgery, forge_manifest, read_sum
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import ADMIN_KEY, make_identity
+from testbed.simulator.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import (
     BACKENDS,
     FIRST_KEY,
@@ -33,7 +34,6 @@ from tests.swarm.hostile.runs import (
     Run,
     run_scenario,
 )
-from tests.swarm.node.cluster import get_digests
 
 NON_MEMBERS = ("outsider", "guest", "banned")
 ATTACKER_INVITE = ADMIN_KEY.derive_invite("attacker")

@@ -16,9 +16,9 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.admission import MAX_FETCHES, MAX_FETCHES_PER_SENDER
 from spikemesh.swarm.sync.downloader import OverdueFetches
 from spikemesh.swarm.sync.multipart import GRACE_S
-from tests.support.sim.fixtures import make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 from tests.swarm.hostile.attacks import ATTACKER, delay_replies, forge_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 async def start_contributors(cluster: Cluster, *numbers: int) -> list[Node]:

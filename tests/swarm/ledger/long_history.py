@@ -13,8 +13,8 @@ from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.ledger.ledger import Ledger
-from tests.support.sealing import seal_tail
-from tests.support.sim.fixtures import RUN_ID, make_delta, make_identity, make_update
+from testbed.sealing import seal_tail
+from testbed.simulator.fixtures import RUN_ID, make_delta, make_identity, make_update
 
 Pair = tuple[Record, bytes]
 

@@ -12,8 +12,8 @@ from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_required
 from spikemesh.swarm.sync import repair
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.ledger.long_history import Pair, make_pairs, seal_pairs
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 

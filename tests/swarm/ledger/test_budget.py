@@ -16,9 +16,9 @@ from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_copies
 from spikemesh.swarm.store import Store
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
-from tests.swarm.node.cluster import get_digests
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend, run_in_mesh
 
 

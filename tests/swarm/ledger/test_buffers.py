@@ -20,9 +20,9 @@ from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.store import get_blob_path
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, describe_pool, make_identity, make_update, peer_id
 from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, describe_pool, make_identity, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 POISON = 1e30

@@ -18,8 +18,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store, get_blob_path
 from spikemesh.swarm.store.index import FILE_NAME, DiskKeyTable
 from spikemesh.swarm.sync import repair
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.ledger.long_history import make_pairs, seal_pairs
 from tests.swarm.node.crash_sweep import Upstream
 from tests.swarm.node.mesh import Mesh, run_in_mesh

@@ -15,9 +15,9 @@ from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync import repair
-from tests.support.sim.disk import MemoryBlobs, MemoryStore
-from tests.support.sim.fixtures import THETA0
-from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.disk import MemoryBlobs, MemoryStore
+from testbed.simulator.fixtures import THETA0
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from tests.swarm.ledger.long_history import make_pairs, seal_pairs
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 

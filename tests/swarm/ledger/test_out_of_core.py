@@ -24,8 +24,8 @@ from spikemesh.swarm.sync import downloader as transfer
 from spikemesh.swarm.sync.bucket import client as bucket_client
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, iter_tiles, vector
 from spikemesh.utils.files import scratch
-from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, make_update
+from testbed.deltas import Delta
+from testbed.simulator.fixtures import GENESIS, make_update
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 SIZE = 4 * CHUNK_COORDINATES + 5

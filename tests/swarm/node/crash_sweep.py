@@ -29,12 +29,12 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.recovery import list_copies
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
-from tests.support.sealing import get_removed, get_visible
-from tests.support.sim import Swarm, VirtualClock, run_in_virtual_time
-from tests.support.sim.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
-from tests.swarm.node.cluster import NumpyTrainer, make_virtual_volunteer
+from testbed.sealing import get_removed, get_visible
+from testbed.simulator import Swarm, VirtualClock, run_in_virtual_time
+from testbed.simulator.cluster import NumpyTrainer, make_virtual_volunteer
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 from tests.swarm.store.samples import count_checkpoint_calls
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
 
 NUM_SEALED = 12
 NUM_ROUNDS = 2

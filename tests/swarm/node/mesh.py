@@ -24,10 +24,10 @@ from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.bucket import Bucket
 from spikemesh.utils.files.scratch import Blob
-from tests.support.deltas import decode_delta, to_fixed_point
-from tests.support.sim import disk, run_in_virtual_time
-from tests.support.sim.fixtures import GENESIS, make_update, peer_id
-from tests.swarm.node.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
+from testbed.deltas import decode_delta, to_fixed_point
+from testbed.simulator import disk, run_in_virtual_time
+from testbed.simulator.cluster import Cluster, NumpyTrainer, get_digests, make_virtual_volunteer
+from testbed.simulator.fixtures import GENESIS, make_update, peer_id
 
 BUCKET_CONFIG = BucketConfig(period_s=1.0, max_period_s=8.0)
 ROUND_S = 5.0

@@ -12,8 +12,8 @@ import pytest
 from spikemesh.swarm.clock import run_in_thread
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.sync import admission
-from tests.hang import HANG_S
-from tests.support.sim.fixtures import peer_id
+from testbed.hang import HANG_S
+from testbed.simulator.fixtures import peer_id
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
 

@@ -10,8 +10,8 @@ import pytest
 from spikemesh.swarm.codec import Hello, decode_message
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.transport import TransportStatistics
-from tests.support.sim.fixtures import make_update
-from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.fixtures import make_update
 
 EXIT_TIMEOUT_S = 60.0
 

@@ -18,9 +18,9 @@ from spikemesh.swarm.sync.downloader import MAX_OTHER_SOURCES
 from spikemesh.swarm.sync.gossip import MAX_ADMISSIONS, MAX_INBOX
 from spikemesh.swarm.sync.peers import MAX_PEERS
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import RUN_ID, make_identity, make_proof, make_update
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import RUN_ID, make_identity, make_proof, make_update
 from tests.swarm.hostile.attacks import delay_replies
-from tests.swarm.node.cluster import Cluster, run_in_cluster
 
 
 def test_full_inbox_refuses_records_until_it_drains(tmp_path: Path) -> None:

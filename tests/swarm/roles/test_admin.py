@@ -6,7 +6,7 @@ from spikemesh.swarm.crdt.moderation import AddInvite, AddSealer, BanKey, Remove
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.bucket.layout import format_rank
-from tests.support.sim.fixtures import ADMIN_KEY, make_identity, make_update, peer_id
+from testbed.simulator.fixtures import ADMIN_KEY, make_identity, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 

@@ -18,12 +18,12 @@ from spikemesh.swarm.roles.applicant import MAX_UNANSWERED, Applicant
 from spikemesh.swarm.roles.guest_places import GRACE_ROUNDS, MAX_APPLICANTS, GuestPlaces
 from spikemesh.swarm.roles.submitter import MIN_TRANSFER_PATIENCE_S
 from spikemesh.swarm.sync.service import DeferredHandler
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.memory_transport import MemoryTransport
 from tests.swarm.hostile.test_followers import rewrite_replies
-from tests.swarm.node.cluster import Cluster
-from tests.swarm.transport.memory import MemoryTransport
 
 TRAFFIC = SealerTraffic(num_coordinates=88_000_000, num_sealers=1, round_s=300)
 ENTRY_ROUNDS = 22

@@ -22,9 +22,9 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import MIN_UPDATES_PER_BUDGET
 from spikemesh.swarm.roles import guest_places
 from spikemesh.swarm.roles.schedule import MIN_LEAD_SHARE
-from tests.support.sim import VirtualClock
-from tests.support.sim.guests import PUBLIC_GENESIS, QuadraticModel
-from tests.swarm.node.cluster import ROUND_TOKENS, STEP_TOKENS, USER_PAUSE, NumpyTrainer, make_virtual_volunteer
+from testbed.simulator import VirtualClock
+from testbed.simulator.cluster import ROUND_TOKENS, STEP_TOKENS, USER_PAUSE, NumpyTrainer, make_virtual_volunteer
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_pooler import GUEST, add_second_sealer, find_codes, list_pools, run_public
 

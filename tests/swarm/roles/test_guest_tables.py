@@ -11,7 +11,7 @@ from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
 from spikemesh.swarm.roles.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, RECENT_ROUNDS, GuestLog
 from spikemesh.swarm.roles.submitter import Obstacle
-from tests.support.sim.fixtures import make_update
+from testbed.simulator.fixtures import make_update
 
 KEYS = [number.to_bytes(32) for number in range(600)]
 

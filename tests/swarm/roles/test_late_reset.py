@@ -8,8 +8,8 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract, Rollback
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles.sealer import sign_draft
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import make_identity, make_update, peer_id
+from testbed.sealing import get_visible
+from testbed.simulator.fixtures import make_identity, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 ADMIN, SEALER, MEMBER, DEPARTED = range(4)

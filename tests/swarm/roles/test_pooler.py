@@ -24,11 +24,11 @@ from spikemesh.swarm.roles.guest_queue import MAX_ESTABLISHED_ATTEMPTS
 from spikemesh.swarm.roles.pooler import OUTAGE_RETRY_S
 from spikemesh.swarm.roles.sealer_choice import rank_sealers
 from spikemesh.swarm.roles.submitter import MAX_POLL_S, MIN_TRANSFER_PATIENCE_S
-from tests.support.sim import VirtualClock
-from tests.support.sim.disk import MemoryBlobs
-from tests.support.sim.fixtures import make_update, peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS, STEP_SIZE, QuadraticModel, SimulatedGuest
-from tests.swarm.node.cluster import ROUND_TOKENS, make_budget_genesis
+from testbed.simulator import VirtualClock
+from testbed.simulator.cluster import ROUND_TOKENS, make_budget_genesis
+from testbed.simulator.disk import MemoryBlobs
+from testbed.simulator.fixtures import make_update, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS, STEP_SIZE, QuadraticModel, SimulatedGuest
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 
 ROUND_S = MIN_ROUND_S

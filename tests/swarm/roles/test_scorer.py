@@ -28,9 +28,9 @@ from spikemesh.swarm.roles.scorer import MAX_PERIOD_S, POINTS_PER_BUDGET, REST_R
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.progress import SILENT, Progress
-from tests.hang import HANG_S
-from tests.support.sim import VirtualClock
-from tests.support.sim.fixtures import GENESIS, make_identity, peer_id
+from testbed.hang import HANG_S
+from testbed.simulator import VirtualClock
+from testbed.simulator.fixtures import GENESIS, make_identity, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 BUDGET = 12

@@ -11,7 +11,7 @@ from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
-from tests.support.sealing import get_visible
+from testbed.sealing import get_visible
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 LARGE_TAIL = 30

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from tests.support.sim.guests import QuadraticModel
+from testbed.simulator.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.roles.test_pooler import GUEST, run_public

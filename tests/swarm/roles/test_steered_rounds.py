@@ -13,8 +13,8 @@ from spikemesh.errors import DataError
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.moderation import AddSealer, Steer
-from tests.support.sim.guests import QuadraticModel
-from tests.swarm.node.cluster import STEP_TOKENS, USER_PAUSE
+from testbed.simulator.cluster import STEP_TOKENS, USER_PAUSE
+from testbed.simulator.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.roles.test_pooler import GUEST, list_pools, run_public

@@ -24,8 +24,8 @@ from spikemesh.swarm.pooling.peers import TypicalUpdate
 from spikemesh.swarm.roles.sealer_choice import rank_sealers
 from spikemesh.swarm.roles.sent_updates import SentUpdates
 from spikemesh.swarm.roles.submitter import Submitter
-from tests.support.sim.fixtures import peer_id
-from tests.support.sim.guests import QuadraticModel
+from testbed.simulator.fixtures import peer_id
+from testbed.simulator.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.roles.test_pooler import GUEST, SEALERS, add_second_sealer, join_guest, list_pools, run_public

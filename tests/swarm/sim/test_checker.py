@@ -9,11 +9,11 @@ import pytest
 from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.store_protocol import RUN_KEY
-from tests.support.sealing import get_visible
-from tests.support.sim import Swarm, run_in_virtual_time, scenarios, simulate
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
-from tests.support.sim.history import History, InvariantViolation
+from testbed.sealing import get_visible
+from testbed.simulator import Swarm, run_in_virtual_time, scenarios, simulate
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, make_update
+from testbed.simulator.history import History, InvariantViolation
 
 
 def make_history(*numbers: int) -> tuple[History, list[Record]]:

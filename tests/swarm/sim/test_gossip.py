@@ -6,8 +6,8 @@ import pytest
 
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.sync.gossip import GossipConfig
-from tests.support.sim import NetworkConditions, Swarm, run_in_virtual_time, scenarios
-from tests.support.sim.fixtures import make_update
+from testbed.simulator import NetworkConditions, Swarm, run_in_virtual_time, scenarios
+from testbed.simulator.fixtures import make_update
 
 PUSH_ONLY = GossipConfig(period_s=1800.0)
 

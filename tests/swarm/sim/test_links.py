@@ -13,11 +13,11 @@ from spikemesh.errors import BlobMissing, PeerUnreachable
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sealing import get_visible
-from tests.support.sim import Links, NetworkConditions, run_in_virtual_time
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import GENESIS, RUN_ID, THETA0, make_update
-from tests.support.sim.links import Network, SimulatedTransport
+from testbed.sealing import get_visible
+from testbed.simulator import Links, NetworkConditions, run_in_virtual_time
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, make_update
+from testbed.simulator.links import Network, SimulatedTransport
 
 A = bytes([1]) * 32
 B = bytes([2]) * 32

@@ -11,9 +11,9 @@ import pytest
 from spikemesh.swarm.crdt import Accumulator, Decision, Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey, Retract
 from spikemesh.swarm.ledger.ledger import Ledger
-from tests.support.sealing import apply_action, seal_tail
-from tests.support.sim.disk import MemoryStore
-from tests.support.sim.fixtures import (
+from testbed.sealing import apply_action, seal_tail
+from testbed.simulator.disk import MemoryStore
+from testbed.simulator.fixtures import (
     ADMIN_KEY,
     GENESIS,
     RUN_ID,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim import SCENARIOS, simulate
+from testbed.simulator import SCENARIOS, simulate
 from tests.thorough import IS_THOROUGH
 
 SINGLE_FAULT_SCENARIOS = [name for name in SCENARIOS if name != "chaos"]

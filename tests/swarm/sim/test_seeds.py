@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hang import HANG_S
-from tests.support.sim import simulate
+from testbed.hang import HANG_S
+from testbed.simulator import simulate
 
 pytestmark = pytest.mark.long
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[3]
 
 def simulate_in_subprocess(seed: int, hash_seed: int) -> str:
     """Run the chaos scenario in a subprocess and return its printed result."""
-    code = f"from tests.support.sim import simulate; print(simulate('chaos', num_nodes=40, seed={seed}))"
+    code = f"from testbed.simulator import simulate; print(simulate('chaos', num_nodes=40, seed={seed}))"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     output = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True, timeout=HANG_S)
     return output.strip()

@@ -14,8 +14,8 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.swarm.store import Store
-from tests.hang import HANG_S
-from tests.machine import faults_library
+from testbed.hang import HANG_S
+from testbed.machine import faults_library
 from tests.swarm.store import killed_worker
 from tests.swarm.store.samples import make_record
 from tests.swarm.store.trace import parse_calls

@@ -10,7 +10,7 @@ import pytest
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
-from tests.machine import make_read_only, needs_posix, small_disk
+from testbed.machine import make_read_only, needs_posix, small_disk
 from tests.swarm.store.samples import make_bytes, make_record, read_contents
 
 CHUNK_BYTES = 100_000

@@ -13,7 +13,7 @@ import pytest
 from spikemesh.errors import StoreError
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files.lock import find_unsafe_filesystem, is_locked, is_unused
-from tests.machine import needs_posix
+from testbed.machine import needs_posix
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw

@@ -18,8 +18,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket
-from tests.support.sim.fixtures import GENESIS, peer_id
-from tests.swarm.node.cluster import get_digests
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import GENESIS, peer_id
 from tests.swarm.node.mesh import Mesh, run_in_mesh
 from tests.swarm.sync.test_bucket import FaultyBucket
 

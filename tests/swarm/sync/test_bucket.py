@@ -22,10 +22,10 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.sync.bucket.records import MAX_DOWNLOADS_PER_POLL
 from spikemesh.swarm.transport.bucket import Bucket
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_update
 from tests.s3_server import make_bucket, s3_server, use_s3
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, RUN_ID, make_update
-from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 from tests.swarm.node.mesh import Mesh, add_bucket, run_in_mesh
 
 

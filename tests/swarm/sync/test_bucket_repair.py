@@ -17,8 +17,8 @@ from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.sync.bucket import repair
-from tests.support.sim.fixtures import peer_id
-from tests.swarm.node.cluster import get_digests
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import peer_id
 from tests.swarm.sync.bucket_run import (
     ADMIN,
     MEMBER,

@@ -12,9 +12,9 @@ from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES
-from tests.swarm.node.cluster import get_digests
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 NUM_CHUNKS = 6

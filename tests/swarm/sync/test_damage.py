@@ -20,8 +20,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
 from spikemesh.swarm.sync import repair
-from tests.support.deltas import Delta
-from tests.support.sim.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
+from testbed.deltas import Delta
+from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 

@@ -14,10 +14,10 @@ from blake3 import blake3
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message, sign_record
 from spikemesh.swarm.crdt import make_push
 from spikemesh.swarm.node import Node
-from tests.support.sealing import get_visible
-from tests.support.sim.fixtures import make_delta, make_identity, make_update
+from testbed.sealing import get_visible
+from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.fixtures import make_delta, make_identity, make_update
 from tests.swarm.hostile.attacks import delay_replies
-from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
 
 
 def test_update_reaches_all_nodes_through_any_peer(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.pins import MAX_SHRUNK_WEIGHT, Review
 from spikemesh.swarm.roles.sealer import MAX_WAIT_S
-from tests.support.sim.fixtures import peer_id
-from tests.swarm.node.cluster import get_digests
+from testbed.simulator.cluster import get_digests
+from testbed.simulator.fixtures import peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
 
 HALF = FULL_SHARE // 2

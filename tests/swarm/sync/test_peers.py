@@ -15,8 +15,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.peers import MAX_PEERS, PeerTable
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim.fixtures import make_identity, make_update
-from tests.swarm.node.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.fixtures import make_identity, make_update
 
 
 class FakeClock:

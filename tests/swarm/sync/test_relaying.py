@@ -19,11 +19,12 @@ from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import GENESIS, make_update, peer_id
-from tests.support.sim.guests import PUBLIC_GENESIS
-from tests.support.sim.hostile_guests import MISCONDUCTS, hold_permit, misbehave
-from tests.support.sim.public_swarm import (
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import GENESIS, make_update, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS
+from testbed.simulator.hostile_guests import MISCONDUCTS, hold_permit, misbehave
+from testbed.simulator.public_swarm import (
     NUM_COORDINATES,
     NUM_PARAMETERS,
     NUM_SEALERS,
@@ -32,7 +33,6 @@ from tests.support.sim.public_swarm import (
     scale_limits,
 )
 from tests.swarm.hostile.test_followers import rewrite_replies
-from tests.swarm.node.cluster import Cluster
 
 BUSY = Refusal(reason="busy", text="")
 

@@ -26,9 +26,9 @@ from spikemesh.swarm.sync.downloader import Downlink, fetch_blob
 from spikemesh.swarm.sync.relaying import MAX_LANES, SourceSearch
 from spikemesh.swarm.sync.rpc import fetch_genesis
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.bandwidth import LimitedNetwork, LimitedTransport
-from tests.support.sim.fixtures import GENESIS
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.bandwidth import LimitedNetwork, LimitedTransport
+from testbed.simulator.fixtures import GENESIS
 from tests.swarm.sync.test_transfer import BLOB, DIGEST, Server
 
 BYTES_PER_S = 62_500

@@ -24,10 +24,10 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.bucket import Bucket
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.clock import VirtualTimeLoop
-from tests.support.sim.fixtures import make_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.clock import VirtualTimeLoop
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 
 NIGHT_S = 8 * 3600.0
 SOON_S = 30.0

@@ -27,9 +27,9 @@ from spikemesh.swarm.store import BlobStore
 from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.multipart import GRACE_S, DiskPartCache, MemoryPartCache, PartCache
 from spikemesh.swarm.transport import PeerAddress
-from tests.support.sim import run_in_virtual_time
-from tests.support.sim.fixtures import make_identity
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.fixtures import make_identity
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 
 BLOB = random.Random(5).randbytes(8 * PART_BYTES + 1234)
 DIGEST = blake3(BLOB).digest()

@@ -19,9 +19,9 @@ from spikemesh.swarm.transport import (
     Transport,
 )
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.hang import HANG_S
-from tests.support.sim import run_in_virtual_time
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+from testbed.hang import HANG_S
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 
 ECHO_PEER = Path(__file__).with_name("echo_peer.py")
 

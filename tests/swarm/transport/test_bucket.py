@@ -18,8 +18,8 @@ from spikemesh.errors import InvalidData, TransportError
 from spikemesh.run.config.parsing import normalize_bucket_url
 from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket
 from spikemesh.utils.system.shared_folder import lift_length_limit
-from tests.hang import HANG_S
-from tests.machine import IS_WINDOWS, needs_posix
+from testbed.hang import HANG_S
+from testbed.machine import IS_WINDOWS, needs_posix
 from tests.s3_server import make_bucket, s3_server, use_s3
 
 NUMBERS = count()

@@ -9,7 +9,7 @@ import pytest
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport import Limits, PeerAddress
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 BIG_BYTES = 10 << 20
 

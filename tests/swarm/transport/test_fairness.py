@@ -10,7 +10,7 @@ from iroh.iroh_ffi import IrohError
 
 from spikemesh.swarm.transport import Limits, RateLimiter, p2p
 from spikemesh.swarm.transport.base import HEADER, FrameKind
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.swarm.transport.test_hostile_peers import bind_raw_endpoint, connect_raw
 
 pytestmark = pytest.mark.long

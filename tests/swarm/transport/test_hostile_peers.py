@@ -11,7 +11,7 @@ from iroh.iroh_ffi import EndpointAddr, EndpointBuilder, EndpointId, IrohError, 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.swarm.transport.base import HEADER, FrameKind
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 pytestmark = pytest.mark.long
 

@@ -8,8 +8,8 @@ import random
 import pytest
 
 from spikemesh.errors import PeerUnreachable
-from tests.support.sim import run_in_virtual_time
-from tests.swarm.transport.memory import MemoryNetwork, MemoryTransport
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
 
 
 async def echo(_peer, request):

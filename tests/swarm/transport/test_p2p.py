@@ -20,8 +20,8 @@ from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import Limits
 from spikemesh.swarm.transport.dialing import ALPN
 from spikemesh.swarm.transport.p2p import P2PTransport
-from tests.hang import HANG_S
-from tests.machine import needs_posix
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,8 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.rate_limit import BURST_S, MIN_MBIT, STEP_BYTES, RateLimiter, check_max_mbit
 from spikemesh.swarm.transport.uplink import NON_MEMBER_SHARE, STALL_S, Uplink
-from tests.hang import HANG_S
-from tests.support.sim import run_in_virtual_time
+from testbed.hang import HANG_S
+from testbed.simulator import run_in_virtual_time
 
 MBIT_BYTES = 125_000
 LONG = bytes(1 << 20)

@@ -13,8 +13,8 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.dialing import NUM_PROMPT_SWEEPS, SWEEP_PERIOD_S, Dialer
 from spikemesh.swarm.transport.p2p import P2PTransport
 from spikemesh.swarm.transport.relays import PUBLIC_RELAYS_VARIABLE, Relays, resolve_relays
-from tests.hang import HANG_S
-from tests.network.relay import Relay
+from testbed.hang import HANG_S
+from testbed.network.relay import Relay
 
 
 def relayed_address(url, node):

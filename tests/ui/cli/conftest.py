@@ -10,7 +10,7 @@ import pytest
 
 from spikemesh.ui.cli import main
 from spikemesh.utils.system.process import HANGUP_SIGNAL
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 Run = Callable[..., tuple[int, str, str]]
 

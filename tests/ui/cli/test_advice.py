@@ -8,9 +8,9 @@ import pytest
 
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
+from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 
 @pytest.fixture

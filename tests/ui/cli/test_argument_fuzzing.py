@@ -39,13 +39,13 @@ from spikemesh.ui.cli import main
 from spikemesh.ui.cli.arguments import takes_path
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from spikemesh.utils.system.process import HANGUP_SIGNAL
+from testbed.machine import IS_WINDOWS, ODD_LETTER
+from testbed.simulator.fixtures import make_delta, peer_id
+from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
-from tests.machine import IS_WINDOWS, ODD_LETTER
 from tests.run.moderated import add_update
 from tests.support.library import list_one_module
-from tests.support.sim.fixtures import make_delta, peer_id
 from tests.test_docs_examples import get_commands
-from tests.volunteers.join import create_fake_run
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
 HANG_S = 60

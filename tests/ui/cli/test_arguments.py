@@ -25,10 +25,10 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import quote_path
-from tests.hang import HANG_S
-from tests.machine import IS_WINDOWS, ODD_LETTER, needs_posix
+from testbed.hang import HANG_S
+from testbed.machine import IS_WINDOWS, ODD_LETTER, needs_posix
+from testbed.volunteers.join import create_fake_run
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 SPIKEMESH = (sys.executable, "-m", "spikemesh")
 

@@ -28,8 +28,8 @@ from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Req
 from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.system.process import HANGUP_SIGNAL
+from testbed.machine import IS_WINDOWS
 from tests.lm.plan.test_planner import BIGRAMS
-from tests.machine import IS_WINDOWS
 from tests.support.library import list_one_module
 from tests.ui.cli.conftest import Run
 

@@ -10,7 +10,7 @@ import pytest
 import spikemesh
 from spikemesh.run import startup
 from spikemesh.run.folder import RunFolder
-from tests.hang import wait_until
+from testbed.hang import wait_until
 from tests.run.moderated import LOOPBACK
 from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.ui.cli.conftest import Run

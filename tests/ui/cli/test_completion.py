@@ -13,8 +13,8 @@ import pytest
 
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.ui.cli import SUBCOMMANDS
-from tests.hang import HANG_S
-from tests.machine import needs_posix
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
 from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long

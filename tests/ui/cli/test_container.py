@@ -18,11 +18,11 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from tests import hang
-from tests.hang import HANG_S
-from tests.machine import needs_posix, skip_unsupported
+from testbed import hang
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix, skip_unsupported
+from testbed.volunteers.join import create_fake_run
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 ROOT = Path(__file__).parents[3]
 

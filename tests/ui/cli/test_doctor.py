@@ -28,10 +28,10 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli.commands.doctor import machine, network
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
-from tests.hang import HANG_S
-from tests.machine import make_read_only, small_disk
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ROOT, ControlledVolunteer
+from testbed.hang import HANG_S
+from testbed.machine import make_read_only, small_disk
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ROOT, ControlledVolunteer
 
 Run = Callable[..., tuple[int, str, str]]
 Report = tuple[int, dict[str, dict[str, Any]]]

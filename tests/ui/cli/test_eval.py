@@ -27,9 +27,9 @@ from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.inference.runtime import Session
 from spikemesh.models.spiking.model import ModelConfig, initialize
 from spikemesh.utils.units import nats_to_bits
-from tests.hang import HANG_S
-from tests.machine import ODD_LETTER
-from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES
+from testbed.hang import HANG_S
+from testbed.machine import ODD_LETTER
+from testbed.runtime.handmade import TOKENIZER, WITH_MERGES
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__).read_bytes()[:20_000]

@@ -21,10 +21,10 @@ from spikemesh.notices import Code
 from spikemesh.run.damage import MIN_REPAIR_PERIOD_S, Recovery
 from spikemesh.run.folder import OPTIMIZER, RunFolder
 from spikemesh.ui.cli import streams
-from tests.hang import HANG_S, wait_until
-from tests.machine import needs_posix
+from testbed.hang import HANG_S, wait_until
+from testbed.machine import needs_posix
+from testbed.volunteers.join import create_fake_run
 from tests.support.cli_process import CliProcess
-from tests.volunteers.join import create_fake_run
 
 
 @contextlib.contextmanager

@@ -26,8 +26,10 @@ from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
-from tests.hang import HANG_S, POLL_S, wait_until
-from tests.machine import IS_WINDOWS
+from testbed.hang import HANG_S, POLL_S, wait_until
+from testbed.machine import IS_WINDOWS
+from testbed.simulator.fixtures import make_delta, make_entry, make_pool_update, peer_id
+from testbed.volunteers.join import create_fake_run
 from tests.run.moderated import (
     LOOPBACK,
     add_update,
@@ -39,9 +41,7 @@ from tests.run.moderated import (
     set_options,
 )
 from tests.support.permissions import is_private
-from tests.support.sim.fixtures import make_delta, make_entry, make_pool_update, peer_id
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 pytestmark = pytest.mark.long
 

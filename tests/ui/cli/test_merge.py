@@ -16,6 +16,7 @@ import typer
 import spikemesh
 from spikemesh.checkpoint import merge as merge_files
 from spikemesh.ui.cli.commands.merge import parse_size
+from testbed.machine import needs_posix, require_posix, small_disk
 from tests.checkpoint.files import (
     Raw,
     f32,
@@ -28,7 +29,6 @@ from tests.checkpoint.files import (
     write_shards,
     write_torch,
 )
-from tests.machine import needs_posix, require_posix, small_disk
 from tests.ui.cli.conftest import Run
 
 MALICIOUS_NAME = "w\x1b[2J\x9b\u202e\n"

@@ -21,10 +21,10 @@ from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
+from testbed.runtime.tokenizer import OTHER_TOKENIZER
 from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.models.spiking.model.test_file_format import TOKENS, make_weights
 from tests.support.dense_model import DenseModel
-from tests.support.tokenizer import OTHER_TOKENIZER
 from tests.ui.cli.conftest import Run
 
 CONFIG = FULL_CONFIG.replace(num_layers=1)

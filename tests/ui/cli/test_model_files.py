@@ -20,9 +20,9 @@ from spikemesh.models.loading import load_model_file
 from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.model import ModelConfig, initialize, write_model_file
 from spikemesh.swarm.codec import read_tensor_file, write_tensors
-from tests.hang import HANG_S
-from tests.models.spiking.inference.handmade import make_reciting_model
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
+from testbed.hang import HANG_S
+from testbed.runtime.handmade import make_reciting_model
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run
 
 TEXT = Path(argparse.__file__)

@@ -23,11 +23,11 @@ from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.roles.scorer import Scorer
 from spikemesh.swarm.transport import PeerAddress
-from tests.hang import HANG_S, wait_until
+from testbed.hang import HANG_S, wait_until
+from testbed.simulator.fixtures import make_delta, make_proof, peer_id
+from testbed.volunteers.join import create_fake_run
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, PoisonedRun, add_update, make_noise, set_options
-from tests.support.sim.fixtures import make_delta, make_proof, peer_id
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,8 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer
 
 DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://127.0.0.1:19/"
 """Unreachable relays. A node keeps retrying them and works without them."""

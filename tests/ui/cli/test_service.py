@@ -15,7 +15,7 @@ import pytest
 from spikemesh.errors import CheckpointError, Divergence, ModerationError
 from spikemesh.ui.cli.exit_codes import EXIT_CODES
 from spikemesh.ui.cli.shutdown import MAX_SHUTDOWN_S
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.test_docs_examples import ROOT, check_spikemesh_call
 
 GUIDE = (ROOT / "docs" / "how-to" / "volunteer.md").read_text("utf-8")

@@ -19,12 +19,12 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.cli import shutdown
 from spikemesh.utils.system.process import HANGUP_SIGNAL, USER_SIGNAL
-from tests import hang
-from tests.hang import HANG_S
-from tests.machine import needs_posix
+from testbed import hang
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
+from testbed.volunteers.join import create_fake_run
+from testbed.volunteers.processes import ControlledVolunteer, wait_for
 from tests.support.cli_process import CliProcess
-from tests.volunteers.join import create_fake_run
-from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 BIND = ["--bind", "127.0.0.1:0"]
 StopRequest = Callable[[subprocess.Popen[bytes]], None]

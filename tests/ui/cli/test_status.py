@@ -28,7 +28,7 @@ from spikemesh.run.monitor.statistics import (
 from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import BITS_PER_BYTE
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.ui.cli.conftest import Run
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
 

@@ -25,14 +25,14 @@ from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.ui.demo.runner import BUDGET_FACTOR
 from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
-from tests import hang
-from tests.hang import HANG_S
-from tests.machine import needs_posix
+from testbed import hang
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
+from testbed.volunteers.processes import ControlledVolunteer, wait_for
 from tests.run.moderated import assert_no_secrets, create_tiny_run
 from tests.shared import build_once
 from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
-from tests.volunteers.processes import ControlledVolunteer, wait_for
 
 pytestmark = pytest.mark.long
 

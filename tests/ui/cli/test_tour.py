@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from spikemesh.ui.cli import SUBCOMMANDS
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
 

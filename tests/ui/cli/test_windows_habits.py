@@ -18,13 +18,13 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.node_thread import find_node
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.system.process import kill_python
-from tests import hang
+from testbed import hang
+from testbed.machine import IS_WINDOWS
+from testbed.simulator.fixtures import make_delta
+from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
-from tests.machine import IS_WINDOWS
 from tests.run.moderated import add_update
-from tests.support.sim.fixtures import make_delta
 from tests.ui.cli.conftest import Run
-from tests.volunteers.join import create_fake_run
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
 import spikemesh
-from tests.hang import HANG_S
-from tests.machine import skip_unsupported
+from testbed.hang import HANG_S
+from testbed.machine import skip_unsupported
 from tests.network.conftest import lab, lab_works
 from tests.shared import build_once
 from tests.support.budget import TINY_ROUND

@@ -24,14 +24,14 @@ from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, wr
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
+from testbed.network.lab import PUBLIC_PORT, Lab, both_ways
+from testbed.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 from tests.diloco.attached.support import Loop
 from tests.models import tied_family
-from tests.network.lab import PUBLIC_PORT, Lab, both_ways
 from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import HOSTILE_NAME, NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
-from tests.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 
 pytestmark = pytest.mark.long
 

@@ -17,10 +17,10 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
-from tests.hang import wait_until
+from testbed.hang import wait_until
+from testbed.network.dataset_server import serve_dataset
 from tests.run.moderated import assert_no_secrets, create_tiny_run, join_elsewhere
 from tests.shared import build_once
-from tests.support.dataset_server import serve_dataset
 from tests.ui.dashboard.conftest import HOSTILE_NAME
 from tests.ui.dashboard.test_public_page import HOSTILE_TEXT, parse_state
 

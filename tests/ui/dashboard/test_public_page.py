@@ -21,10 +21,10 @@ from spikemesh.run.monitor.metrics_log import Sample
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.public import SYSTEMS, measure_pace, render_public_page
 from spikemesh.utils.system.install import format_install_commands
+from testbed.network.dataset_server import serve_dataset
 from tests.models import tied_family
 from tests.run.moderated import create_tiny_run
 from tests.shared import build_once
-from tests.support.dataset_server import serve_dataset
 from tests.ui.dashboard.conftest import FAKE_HOST
 from tests.ui.dashboard.test_browser import check_accessibility, get_fact
 

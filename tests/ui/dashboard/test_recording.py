@@ -26,9 +26,9 @@ from spikemesh.run.monitor.metrics_log import (
 )
 from spikemesh.swarm.node import Node
 from spikemesh.utils.files import lock
-from tests.hang import HANG_S
-from tests.support.sim.fixtures import make_update
-from tests.swarm.node.cluster import Cluster, run_in_cluster
+from testbed.hang import HANG_S
+from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.fixtures import make_update
 
 SAMPLE = Sample(index=0, time_s=0, num_starts=1, digest="", num_tokens=0, sent_bytes=0, received_bytes=0)
 

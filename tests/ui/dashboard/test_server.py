@@ -25,7 +25,7 @@ from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.ui.dashboard.server import MAX_CONNECTIONS
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import nats_to_bits
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing

@@ -23,10 +23,10 @@ from spikemesh.models.spiking.inference.watch import watch
 from spikemesh.models.spiking.model import ModelConfig, read_model_file, write_model_file
 from spikemesh.models.spiking.model.quantization import WeightFormat
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
-from tests.hang import HANG_S
-from tests.machine import skip_unsupported
-from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
-from tests.models.spiking.inference.reference import make_random_weights
+from testbed.hang import HANG_S
+from testbed.machine import skip_unsupported
+from testbed.runtime.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
+from testbed.runtime.reference import make_random_weights
 from tests.support.playground import (
     launch_chromium,
     open_idle_worker,

@@ -22,8 +22,8 @@ from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.site.folder import SiteRequest, create_site, keep_site_current, prepare_site, refresh_site
 from spikemesh.ui.site.release import read_origin
 from spikemesh.utils.system.install import RECORD
-from tests.hang import wait_until
-from tests.installer.host import write_model_wheel, write_stand_in_release
+from testbed.hang import wait_until
+from testbed.installer.host import write_model_wheel, write_stand_in_release
 from tests.run.moderated import LOOPBACK, assert_no_secrets, create_tiny_run, encode_secret, set_options
 from tests.ui.cli.conftest import Run, run, text
 

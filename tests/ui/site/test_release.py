@@ -10,7 +10,7 @@ import pytest
 from spikemesh import __version__
 from spikemesh.errors import DataError, InvalidData
 from spikemesh.ui.site.release import fetch_release, read_origin
-from tests.installer.host import serve, write_certificate, write_stand_in_release
+from testbed.installer.host import serve, write_certificate, write_stand_in_release
 
 
 def test_large_archive_comes_in_parts_and_each_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,8 @@ from spikemesh.utils.files.lock import folder_lock, is_locked, is_unused, mark_i
 from spikemesh.utils.files.os_errors import skip_if_in_use
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, Scratch, map_file
 from spikemesh.utils.system import files
-from tests.hang import HANG_S
-from tests.machine import IS_WINDOWS
+from testbed.hang import HANG_S
+from testbed.machine import IS_WINDOWS
 from tests.support.child import paused_child
 from tests.support.permissions import is_private
 

@@ -24,7 +24,7 @@ from spikemesh.ui.cli import main
 from spikemesh.ui.cli.shutdown import GracefulShutdown
 from spikemesh.utils.system import memory
 from spikemesh.utils.system.memory import request_huge_pages
-from tests.machine import require_posix, skip_unsupported
+from testbed.machine import require_posix, skip_unsupported
 
 join_module = import_module("spikemesh.ui.cli.commands.join")
 

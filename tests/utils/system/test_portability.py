@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from spikemesh.utils.system import memory
+from testbed.hang import HANG_S
+from testbed.machine import needs_posix
 from tests.checkpoint.files import f32, write_safetensors
-from tests.hang import HANG_S
-from tests.machine import needs_posix
 
 WITHOUT_LINUX_CALLS = """
 import json, os, sys, time

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from spikemesh.utils.system.terminal import quote_argument
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 
 ARGUMENTS = ["x", "", "a b", "Zoë Ω", "C:\\runs\\a", "C:\\my runs\\", "it's", "a&b", "(x86)", "a^b", "a;b,c=d", "5%"]
 

@@ -12,8 +12,8 @@ import torch
 import spikemesh
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
+from testbed.runtime.tokenizer import TOKENIZER
 from tests.models.spiking.model.conftest import perturb
-from tests.support.tokenizer import TOKENIZER
 from tests.ui.cli.conftest import run, text
 
 __all__ = ["run", "text"]

@@ -28,7 +28,7 @@ from spikemesh.models.spiking.export.export import FILE_NAMES
 from spikemesh.run.config.site_config import About, SiteConfig, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from tests.hang import HANG_S
+from testbed.hang import HANG_S
 from tests.models.spiking.export.conftest import SOURCE, TOKENS, export_model, make_model
 from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.run.moderated import add_update, create_tiny_run, make_noise, train

@@ -24,9 +24,9 @@ from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.layers import connectivity
 from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.models.spiking.model.weights import ModelWeights
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.models.spiking.export.conftest import SOURCE, TOKENS, export_model, load_model, make_model
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
 
 pytestmark = pytest.mark.long
 

@@ -29,16 +29,16 @@ from spikemesh.models.spiking.model.layout import EMBEDDING
 from spikemesh.models.spiking.model.quantization import QuantizedTensor, WeightFormat
 from spikemesh.models.spiking.model.runtime_file import build_runtime_file
 from spikemesh.models.spiking.size import estimate_session_bytes
-from tests.hang import HANG_S
-from tests.kernels.implementations import COMPILED, using
-from tests.lm.train.reference import on_device
-from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_constant_model
-from tests.models.spiking.inference.reference import (
+from testbed.hang import HANG_S
+from testbed.runtime.handmade import TOKENIZER, WITH_MERGES, make_constant_model
+from testbed.runtime.reference import (
     assert_runtime_matches_torch,
     generate_greedily,
     generate_in_torch,
     make_random_weights,
 )
+from tests.kernels.implementations import COMPILED, using
+from tests.lm.train.reference import on_device
 
 TEXT = np.frombuffer(Path(argparse.__file__).read_bytes(), np.uint8)
 

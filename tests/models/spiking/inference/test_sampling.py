@@ -18,7 +18,7 @@ from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.inference.runtime import Sampler
 from spikemesh.models.spiking.inference.sampling import continue_text, start_text
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM
-from tests.models.spiking.inference.handmade import (
+from testbed.runtime.handmade import (
     CUT_CHARACTERS,
     TOKENIZER,
     WITH_MERGES,
@@ -26,8 +26,8 @@ from tests.models.spiking.inference.handmade import (
     make_constant_model,
     make_reciting_model,
 )
-from tests.models.spiking.inference.reference import generate_greedily, generate_in_torch, make_random_weights
-from tests.support.tokenizer import make_tokenizer
+from testbed.runtime.reference import generate_greedily, generate_in_torch, make_random_weights
+from testbed.runtime.tokenizer import make_tokenizer
 
 SMALL = ModelConfig(d_model=24, embedding_divisor=2, d_ff=40, **WITH_MERGES)
 STOPS = [b"\0", b"\0\1", b"\0\1\0\2", b"\1\1\2", b"\2\0\0"]

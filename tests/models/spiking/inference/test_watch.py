@@ -10,8 +10,8 @@ import pytest
 from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.inference.watch import MAX_BYTES, SpikeTrace, watch
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights
-from tests.models.spiking.inference.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
-from tests.models.spiking.inference.reference import add_copy_logits, make_random_weights
+from testbed.runtime.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
+from testbed.runtime.reference import add_copy_logits, make_random_weights
 
 CONFIGS = {
     "pure-lif": ModelConfig(d_model=32, d_ff=48, max_event=1, copy_length=0),

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
-from tests.support.tokenizer import TOKENIZER, VOCAB_SIZE
+from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 
 FULL_CONFIG = ModelConfig(
     vocab_size=VOCAB_SIZE,

@@ -29,9 +29,9 @@ from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, view_weights, write_tensors
 from spikemesh.utils.files import capacity
 from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
-from tests.machine import count_open_files
+from testbed.machine import count_open_files
+from testbed.runtime.tokenizer import OTHER_TOKENIZER
 from tests.models.spiking.model.conftest import FULL_CONFIG
-from tests.support.tokenizer import OTHER_TOKENIZER
 
 TOKENS = torch.tensor([[END_OF_TEXT, *b"def area(width, height):"]])
 

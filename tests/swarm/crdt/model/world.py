@@ -19,7 +19,7 @@ from spikemesh.swarm.crdt import Decision, History, Manifest, Record, make_push,
 from spikemesh.swarm.crdt.moderation import Action, Rollback
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles import admin
-from tests.support.sim.fixtures import describe_pool
+from testbed.simulator.fixtures import describe_pool
 from tests.swarm.crdt.builders import GENESIS, finish_decision, make_record
 from tests.swarm.crdt.model.invariants import Change, check_change, require
 from tests.swarm.crdt.model.node import Folder, read_sum, sign

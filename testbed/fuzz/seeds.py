@@ -1,0 +1,165 @@
+"""Valid inputs from which the fuzzer starts. They are built by the encoders, so they follow changes to the formats."""
+
+from __future__ import annotations
+
+import numpy as np
+from msgspec.structs import replace
+
+from spikemesh.swarm import codec, crdt
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt import Settings, Steering, moderation
+from spikemesh.swarm.crdt.curve import CurvePoint
+from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.manifest import ShareRange
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
+from spikemesh.utils.files.safetensors_header import pack_header
+from testbed.simulator.fixtures import (
+    GENESIS,
+    NUM_COORDINATES,
+    RUN_ID,
+    make_pool_update,
+    make_proof,
+    make_update,
+    peer_id,
+)
+
+MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
+"""The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""
+
+RECORDS = (
+    make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
+    make_pool_update(0, 1, [peer_id(8), peer_id(9)])[0],
+    *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
+)
+HISTORY = RECORDS[:2]
+INITIAL = crdt.RecordSet.initial(replace(GENESIS, is_public=True), RUN_ID)
+REPLICA = crdt.Replica(INITIAL.insert(RECORDS), crdt.Accumulator.zero(NUM_COORDINATES))
+RUN = moderation.decide(INITIAL.insert(HISTORY), moderation.AddSealer(peer_id(1))).records
+"""A run with two sealers, and with `HISTORY` in its tail."""
+PEER = codec.PeerInfo(id=peer_id(1), addresses=("10.0.0.1:80", "[fe80::1%2]:443"), relay_url="https://relay.example")
+
+
+def split_delta_input(data: bytes) -> tuple[int, bytes]:
+    """Return the number of coordinates that an input selects, and its encoded delta."""
+    return MODEL_SIZES[sum(data[:1]) % len(MODEL_SIZES)], data[1:]
+
+
+def make_deltas() -> list[bytes]:
+    """Return deltas with every position encoding, each after the index of its model size."""
+    rng = np.random.default_rng(0)
+    seeds = []
+    for index, size in enumerate(MODEL_SIZES):
+        for count in sorted({min(size, count) for count in (0, 1, 5, 30, 67, 150)}):
+            indices = np.sort(rng.choice(size, count, replace=False))
+            values = rng.standard_normal(count).astype(np.float32) / 100
+            codebook = codec.DENSE if count == size else codec.TOP_K
+            delta = codec.QuantizedDelta.from_values(values, indices, size, codebook, GENESIS.fixed_point_exponent)
+            seeds.append(bytes([index]) + codec.encode_delta(delta))
+    return seeds
+
+
+def make_sign_deltas() -> list[bytes]:
+    """Return sign deltas with several strides, each after the index of its model size."""
+    rng = np.random.default_rng(0)
+    seeds = []
+    for index, size in enumerate(MODEL_SIZES):
+        # The denser deltas of the largest model would be longer than the fuzzer's inputs.
+        for stride in (4, 16) if size > CHUNK_COORDINATES else (1, 2):
+            delta = codec.SignDelta.from_values(
+                rng.standard_normal(size, np.float32), codec.Selection(stride, stride - 1)
+            )
+            seeds.append(bytes([index]) + codec.encode_signs([delta], size))
+    return seeds
+
+
+def make_records() -> list[bytes]:
+    with_vector, _ = make_update(3, 1, clock=RUN.next_clock, version_vector=RUN.make_version_vector(peer_id(3)))
+    return [record.wire[SIGNATURE_BYTES:] for record in (*RECORDS[:3], with_vector)]
+
+
+def make_decisions() -> list[bytes]:
+    actions: list[moderation.Action] = [
+        moderation.AddInvite("lab", peer_id(5)),
+        moderation.AddSealer(peer_id(2)),
+        moderation.BanKey(peer_id(1)),
+        moderation.BanInvite("default", retract=True),
+        moderation.Rollback(HISTORY[1].id),
+    ]
+    bodies = [moderation.decide(RUN, action).decision.body for action in actions]
+    bodies.append(
+        replace(bodies[0], steering=Steering(1, Settings(budget_tokens=10**9, learning_rate=0.01, dataset=b"list")))
+    )
+    return [encode(body) for body in bodies]
+
+
+def make_rosters() -> list[bytes]:
+    wires = [bytes(SIGNATURE_BYTES) + body for body in make_decisions()]
+    return [encode(wires[:1]), encode(wires)]
+
+
+def make_manifests() -> list[bytes]:
+    sealed = moderation.seal(RUN, peer_id(1)).body
+    removals = (crdt.Removal(0, 1, "retracted"), crdt.Removal(1, 2, "rolled back"))
+    moderated = replace(sealed, reset=crdt.ResetRef(1, 2, RUN_ID), rollback_id=1 << 40, removals=removals)
+    averaged = replace(sealed, shares=(ShareRange(0, bytes([96])),))
+    point = CurvePoint(num_tokens=1, loss_nats=1.5, digest=RUN_ID, signer=peer_id(1), signature=bytes(SIGNATURE_BYTES))
+    scored = replace(sealed, curve=(point, replace(point, num_tokens=2)))
+    return [encode(body) for body in (INITIAL.manifest.body, sealed, moderated, averaged, scored)]
+
+
+def make_pages() -> list[bytes]:
+    return [pack_records(HISTORY)]
+
+
+def make_messages() -> list[bytes]:
+    ids = tuple(record.id for record in RECORDS[:2])
+    sync = replace(crdt.make_push(REPLICA), set_digest=bytes(32))
+    messages: list[codec.Message] = [
+        codec.Hello(run_id=RUN_ID, address=PEER, name="ada", software="1.0", is_training=True, proof=make_proof(1)),
+        codec.Welcome(peers=(PEER,)),
+        codec.GetGenesis(run_id=RUN_ID),
+        codec.GenesisReply(data=b"genesis"),
+        codec.GetDecisions(),
+        codec.DecisionsReply(decisions=(b"decision",)),
+        codec.GetBlob(hash=RUN_ID, offset=0, length=9),
+        codec.BlobPart(data=b"part", total_bytes=9),
+        codec.GetPartHashes(hash=RUN_ID),
+        codec.PartHashes(total_bytes=9, hashes=ids),
+        codec.Submission(),
+        codec.Submission(record=b"record"),
+        codec.Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(codec.Outcome(1, codec.Rejection.COPY),)),
+        codec.Refusal(reason="busy", text="try again"),
+        replace(sync, fingerprints={"": bytes(16)}),
+        replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),
+        replace(sync, wanted=ids, records=(b"record",), manifest=b"manifest", is_full=True),
+        replace(sync, roster_digest=bytes(32), decisions=(b"decision",)),
+    ]
+    return [codec.encode_message(message) for message in messages]
+
+
+def make_tickets() -> list[bytes]:
+    """Return the payloads of two tickets, and a whole ticket."""
+    return [
+        encode([RUN_ID, [[PEER.id, [], None]], [], None]),
+        encode([RUN_ID, [[PEER.id, PEER.addresses, PEER.relay_url]], ["s3://bucket/run"], bytes(32)]),
+        codec.encode_ticket(RUN_ID, [codec.PeerInfo(id=PEER.id)]).encode(),
+    ]
+
+
+def make_geneses() -> list[bytes]:
+    tensors = TensorSpec("a", (4, 5), 7, True), TensorSpec("b", (), 1, False)
+    configured = replace(GENESIS, model={"n": 3, "f": "lif"}, train={"lr": 0.1}, outer={"on": True}, tensors=tensors)
+    public = replace(GENESIS, is_public=True, dataset=b"listing", budget_tokens=10**9, round_tokens=1000)
+    return [codec.encode_genesis(genesis) for genesis in (GENESIS, configured, public)]
+
+
+def make_tensor_files() -> list[bytes]:
+    return [
+        codec.write_tensors({}),
+        codec.write_tensors({"w": np.ones((2, 1), np.float32)}, {"key": "value"}),
+        codec.write_tensors({"mask": np.array([True, False]), "seed": np.array(7)}),
+        codec.write_tensors({"empty": np.ones((0, 3), np.int8)}),
+        pack_header([("a", "U8", (1,), 1), ("b", "BF16", (1,), 2)]) + bytes(3),
+        pack_header([("empty", "F16", (2, 0), 0)]),
+    ]

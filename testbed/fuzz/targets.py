@@ -1,0 +1,247 @@
+"""One fuzz target per format. A target decodes an input, and asserts properties of the result if the input is valid.
+
+Only the decoder's documented exception counts as a rejection, and only where the input is first decoded. Any other
+exception is a finding. No mutation can produce a valid signature or checksum, so the targets bypass or add them.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import tempfile
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from random import Random
+from typing import IO, Any, TypeVar
+
+import numpy as np
+import safetensors
+
+from spikemesh.checkpoint.io.safetensors_file import open_safetensors
+from spikemesh.errors import InvalidData, TicketError
+from spikemesh.run.monitor.audit import audit
+from spikemesh.swarm import codec, crdt
+from spikemesh.swarm.codec import decisions, manifests, pages, ticket
+from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt.history import pack_records
+from testbed.deltas import to_fixed_point
+from testbed.fuzz import seeds
+from testbed.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
+from testbed.reference_kernels import use_reference_kernels
+from testbed.sealing import get_removed, get_visible
+from testbed.simulator.fixtures import GENESIS, RUN_ID
+
+T = TypeVar("T")
+
+CRASHES = Path(__file__).parent / "crashes"
+SIGNATURE = seeds.RECORDS[0].wire[:SIGNATURE_BYTES]
+
+
+@dataclass(frozen=True)
+class Target:
+    """A format to fuzz.
+
+    Attributes:
+        check: Returns whether an input is valid, and raises an exception on a finding.
+        make_seeds: Returns valid inputs.
+        mutate: A mutation that preserves the format's structure. It complements the fuzzer's byte mutations.
+    """
+
+    check: Callable[[bytes], bool]
+    make_seeds: Callable[[], list[bytes]]
+    mutate: Callable[[bytes, Random], bytes] | None = None
+
+
+def try_decode(decode: Callable[..., T], *args: Any, error: type[Exception] = InvalidData, **kwargs: Any) -> T | None:
+    """Return the decoded value, or None if the decoder raises its documented `error`."""
+    try:
+        return decode(*args, **kwargs)
+    except error as rejection:
+        cause: BaseException | None = rejection
+        while cause := cause.__cause__:
+            if isinstance(cause, MemoryError):  # The input was rejected only because the fuzzer limits memory.
+                raise cause from None
+        return None
+
+
+def is_sampled(data: bytes) -> bool:
+    """Select one input in 16 for a slow check, such as verifying a signature or reading a file."""
+    return zlib.crc32(data) % 16 == 0
+
+
+def check_delta(data: bytes) -> bool:
+    size, wire = seeds.split_delta_input(data)
+    if (packed := try_decode(codec.read_delta, wire, num_coordinates=size)) is None:
+        with use_reference_kernels():  # Unlike the compiled decoder, the reference shows its branches to the fuzzer.
+            assert try_decode(codec.read_delta, wire, num_coordinates=size) is None
+        return False
+    unpacked = packed.unpack()
+    assert codec.encode_delta(unpacked) == wire
+    zero = _make_zero(size)
+    sums = [zero.accumulate([(delta, crdt.WEIGHT_ONE)]).chunks for delta in (packed, to_fixed_point(unpacked))]
+    assert all(np.array_equal(ours.values, reference.values) for ours, reference in zip(*sums, strict=True))
+    return True
+
+
+_make_zero = cache(crdt.Accumulator.zero)
+
+
+def check_signs(data: bytes) -> bool:
+    size, wire = seeds.split_delta_input(data)
+    if (delta := try_decode(codec.read_signs, wire, num_coordinates=size)) is None:
+        return False
+    assert codec.encode_signs([delta], size) == wire
+    values = delta[:]
+    assert values.shape == (size,) and np.isfinite(values).all()
+    assert np.array_equal(codec.SignDelta.from_values(values, delta.selection)[:], values)
+    start = zlib.crc32(data) % size
+    assert np.array_equal(delta[start:], values[start:])
+    return True
+
+
+def check_record(body: bytes) -> bool:
+    if (record := try_decode(codec.decode_stored_record, SIGNATURE + body, run_id=RUN_ID)) is None:
+        return False
+    assert encode(record.body) == body
+    if is_sampled(body):
+        is_signed = try_decode(codec.decode_record, record.wire, run_id=RUN_ID) is not None
+        assert is_signed == (record == seeds.RECORDS[0])
+    return True
+
+
+def check_decision(body: bytes) -> bool:
+    decision = try_decode(decisions._decode_body, SIGNATURE + body, RUN_ID)
+    if decision is None:
+        return False
+    assert encode(decision.body) == body
+    assert crdt.Decision.draft(decision.body).id == decision.id
+    if is_sampled(body):
+        assert try_decode(codec.decode_decision, decision.wire, GENESIS, run_id=RUN_ID) is None
+    _apply_decisions([decision])
+    return True
+
+
+def check_roster(data: bytes) -> bool:
+    roster = try_decode(decisions.decode_stored_roster, data, GENESIS, RUN_ID)
+    if roster is None:
+        return False
+    assert decisions.decode_stored_roster(decisions.encode_roster(roster), GENESIS, RUN_ID).digest == roster.digest
+    _apply_decisions(roster.signed)
+    return True
+
+
+def _apply_decisions(new: Sequence[crdt.Decision]) -> None:
+    """A node must be able to apply any valid decisions, and to report on them."""
+    records = seeds.RUN.with_decisions(new)
+    assert records.roster.admitted.isdisjoint(records.roster.banned)
+    assert records.tail.keys() <= seeds.RUN.tail.keys()
+    list(audit(records))
+
+
+def check_manifest(body: bytes) -> bool:
+    if (signed := try_decode(manifests._decode_body, SIGNATURE + body, GENESIS, RUN_ID)) is None:
+        return False
+    assert encode(signed.body) == body
+    if is_sampled(body):
+        assert try_decode(codec.decode_manifest, signed.wire, GENESIS, run_id=RUN_ID) is None
+    if seeds.RUN.roster.find_flaw(signed.body) is None:
+        assert signed.body.signer in {GENESIS.admin, *seeds.RUN.roster.sealers}
+        assert not signed.body.removals
+    if signed.body.num_updates <= len(seeds.HISTORY):
+        manifest = crdt.Manifest(signed, crdt.History(seeds.HISTORY[: signed.body.num_updates]))
+        assert len(get_removed(manifest)) == sum(removal.stop - removal.start for removal in signed.body.removals)
+        assert len(get_visible(manifest)) + len(get_removed(manifest)) == signed.body.num_updates
+    return True
+
+
+def check_page(data: bytes) -> bool:
+    if (records := try_decode(pages.decode_page, data, RUN_ID, len(seeds.HISTORY))) is None:
+        return False
+    assert pack_records(records) == data and len(records) == len(seeds.HISTORY)
+    return True
+
+
+def check_message(data: bytes) -> bool:
+    if (message := try_decode(codec.decode_message, data)) is None:
+        return False
+    assert codec.decode_message(codec.encode_message(message)) == message
+    if isinstance(message, crdt.SyncMessage):
+        response = crdt.respond(seeds.REPLICA, message)
+        assert codec.decode_message(codec.encode_message(response)) == response
+    return True
+
+
+def check_ticket(data: bytes) -> bool:
+    """Decode `data` as the text of a ticket if it starts like one, and otherwise as the payload behind the checksum."""
+    if data.startswith(b"s"):
+        text = data.decode(errors="surrogateescape")  # as in `sys.argv`
+    else:
+        text = ticket.PREFIX + base64.b32encode(ticket._compute_checksum(data) + data).decode().rstrip("=")
+    if (decoded := try_decode(codec.decode_ticket, text, error=TicketError)) is None:
+        return False
+    assert codec.decode_ticket(codec.encode_ticket(**vars(decoded))) == decoded
+    return True
+
+
+def check_genesis(data: bytes) -> bool:
+    if (genesis := try_decode(codec.decode_genesis, data)) is None:
+        return False
+    assert codec.encode_genesis(genesis) == data
+    return True
+
+
+def check_safetensors(data: bytes) -> bool:
+    """Check that all users of the header parser get the same tensors, and that the safetensors library does too."""
+    copies = try_decode(codec.read_tensor_file, data)
+    views = try_decode(codec.view_weights, data)
+    is_valid = copies is not None or views is not None
+    stored = try_decode(_read_checkpoint, data) if is_valid or is_sampled(data) else None
+    if (metadata := try_decode(codec.read_metadata, data)) is not None:
+        assert codec.read_metadata(codec.write_tensors({}, metadata)) == metadata
+    if copies is not None:
+        assert stored == {name: array.tobytes() for name, array in copies.items()}
+    if copies is not None and views is not None:
+        assert copies.keys() == views.keys()
+        assert all(views[name].tobytes() == stored[name] for name in copies if copies[name].dtype != np.float16)
+    if stored is not None:
+        with suppress(safetensors.SafetensorError):  # It is stricter about a JSON key that occurs twice.
+            assert stored == {name: bytes(view["data"]) for name, view in safetensors.deserialize(data)}
+    return is_valid
+
+
+def _read_checkpoint(data: bytes) -> dict[str, bytes]:
+    file, path = _open_scratch_file()
+    os.pwrite(file.fileno(), data, 0)
+    os.ftruncate(file.fileno(), len(data))
+    with closing(open_safetensors(path)) as checkpoint:
+        assert checkpoint.size_bytes <= len(data)
+        buffers = {name: bytearray(tensor.size_bytes) for name, tensor in checkpoint.tensors.items()}
+        for name, buffer in buffers.items():
+            checkpoint.tensors[name].read(0, memoryview(buffer))
+    return {name: bytes(buffer) for name, buffer in buffers.items()}
+
+
+@cache
+def _open_scratch_file() -> tuple[IO[bytes], Path]:
+    file = tempfile.NamedTemporaryFile()  # noqa: SIM115 (All inputs share one file, because creating a file is slow.)
+    return file, Path(file.name)
+
+
+TARGETS = {
+    "safetensors": Target(check_safetensors, seeds.make_tensor_files, mutate_header),
+    "delta": Target(check_delta, seeds.make_deltas, mutate_delta),
+    "signs": Target(check_signs, seeds.make_sign_deltas),
+    "record": Target(check_record, seeds.make_records, mutate_msgpack),
+    "decision": Target(check_decision, seeds.make_decisions, mutate_msgpack),
+    "roster": Target(check_roster, seeds.make_rosters, mutate_msgpack),
+    "manifest": Target(check_manifest, seeds.make_manifests, mutate_msgpack),
+    "page": Target(check_page, seeds.make_pages),
+    "message": Target(check_message, seeds.make_messages, mutate_msgpack),
+    "ticket": Target(check_ticket, seeds.make_tickets, mutate_msgpack),
+    "genesis": Target(check_genesis, seeds.make_geneses, mutate_msgpack),
+}

@@ -1,0 +1,1 @@
+"""A download server, and new users who run the installer on Linux and under Wine."""

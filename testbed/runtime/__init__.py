@@ -1,0 +1,1 @@
+"""Tiny models, a reference implementation and a fuzzer for the C runtime."""

@@ -1,0 +1,157 @@
+"""A toy model with which a simulated sealer screens updates, and guests that train it.
+
+Give a sealer `Node(pooling=toy.pooling)`, and a node without an invite a `SimulatedGuest`. The run must be public.
+
+Shape letters: A is the number of trainable parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+from msgspec.structs import replace
+
+from spikemesh.errors import DataUnavailable
+from spikemesh.swarm.codec import (
+    TOP_K,
+    QuantizedDelta,
+    Selection,
+    SignDelta,
+    encode_delta,
+    encode_signs,
+    select_groups,
+    sign_record,
+)
+from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.swarm.roles.schedule import get_round_s
+from spikemesh.utils.coordinates import Vector
+from testbed.deltas import select_top_k
+from testbed.simulator.fixtures import GENESIS, THETA0
+
+PUBLIC_GENESIS = replace(GENESIS, is_public=True)
+
+STEP_SIZE = 1e-3
+"""The typical size of a value in an update. The optimum is about 1 away, so training never gets there."""
+
+SIGNAL = 0.4
+"""The size of the true gradient in an honest update, relative to its noise. More would make guests look alike."""
+
+ALL_GROUPS = Selection()
+
+
+class QuadraticModel:
+    """A model whose loss is the mean squared distance from a fixed optimum.
+
+    Attributes:
+        pooling: What a sealer needs to screen this model's updates.
+        is_available: Set this to False to make the sealer's measurements fail, as in an outage of its data.
+        num_gradients: How many gradients the sealers have computed.
+    """
+
+    def __init__(self, theta0: npt.NDArray[np.float32] = THETA0) -> None:
+        self._optimum = theta0 + np.random.default_rng(0).choice(np.array([-1, 1], np.float32), len(theta0))
+        self.is_available = True
+        self.num_gradients = 0
+        self.pooling = PoolingModel(
+            # The methods are looked up at each call, so that a test can replace them.
+            compute_gradient=lambda theta: self.compute_gradient(theta),
+            compare_losses=lambda thetas: [self._sample_losses(theta) for theta in thetas],
+            estimate_change=lambda _: STEP_SIZE,
+            round_tokens=1,
+        )
+
+    def compute_loss(self, theta: Vector) -> float:
+        return float(np.mean(np.square(theta[:] - self._optimum), dtype=np.float64))
+
+    def _sample_losses(self, theta: Vector) -> npt.NDArray[np.float64]:
+        return np.full(4, self.compute_loss(theta))
+
+    def compute_gradient(self, theta: Vector) -> npt.NDArray[np.float32]:
+        if not self.is_available:
+            raise DataUnavailable("the toy model's data is unavailable")
+        self.num_gradients += 1
+        return theta[:] - self._optimum
+
+    def make_changes(self, theta: Vector, seed: int, signal: float = SIGNAL) -> npt.NDArray[np.float32]:
+        """Return the changes of training at `theta` [A]. A `signal` of 0 is noise, and a negative one harm."""
+        noise = np.random.default_rng(seed).standard_normal(len(self._optimum), np.float32)
+        return np.float32(STEP_SIZE) * (np.float32(signal) * np.sign(self._optimum - theta[:]) + noise)
+
+    def make_delta(self, theta: Vector, seed: int, signal: float = SIGNAL) -> bytes:
+        """Return such changes as the encoded delta of a member."""
+        values = self.make_changes(theta, seed, signal)
+        indices = select_top_k(values, 0.25)
+        exponent = GENESIS.fixed_point_exponent
+        return encode_delta(QuantizedDelta.from_values(values[indices], indices, len(values), TOP_K, exponent))
+
+    def make_signs(self, theta: Vector, seed: int, signal: float = SIGNAL, selection: Selection = ALL_GROUPS) -> bytes:
+        """Return such changes as the encoded delta of a guest."""
+        return to_signs(self.make_changes(theta, seed, signal), selection)
+
+
+def to_signs(changes: npt.NDArray[np.float32], selection: Selection = ALL_GROUPS) -> bytes:
+    return bytes(encode_signs([SignDelta.from_values(changes, selection)], len(changes)))
+
+
+class SimulatedGuest:
+    """Hands updates of a `QuadraticModel` to a node's submitter, as a guest's training does.
+
+    Attributes:
+        signal: See `QuadraticModel.make_changes`.
+    """
+
+    def __init__(self, node: Node, model: QuadraticModel, *, signal: float = SIGNAL) -> None:
+        self.node = node
+        self._model = model
+        self.signal = signal
+
+    @property
+    def num_used(self) -> int:
+        """The number of this guest's updates in the pools that its node has."""
+        return self.node.ledger.records.count_credit(self.node.id).num_updates
+
+    async def submit(self, **fields: Any) -> Record:
+        """End a round, and return its update without waiting for a sealer. `fields` replace those of the update."""
+        node = self.node
+        ledger = node.ledger
+        assert ledger.outbox.unsent is None
+        newest = ledger.outbox.newest
+        seq = 1 if newest is None else newest.body.seq + 1
+        seed = int.from_bytes(blake3(node.id + seq.to_bytes(8)).digest(8))
+        selection = select_groups(ledger.num_coordinates, node.submitter.max_bytes, seq)
+        delta = self._model.make_signs(ledger.materialize(ledger.replica.accumulator), seed, self.signal, selection)
+        update = Update(
+            run_id=ledger.run_id,
+            signer=node.id,
+            rollback_id=ledger.manifest.body.rollback_id,
+            weight=WEIGHT_ONE,
+            delta_hash=blake3(delta).digest(),
+            delta_bytes=len(delta),
+            seq=seq,
+            round=seq,
+            num_tokens=ledger.genesis.round_tokens or 1,
+            name=node.name,
+        )
+        record = sign_record(replace(update, **fields), node.context.identity.private_key)
+        await node.submitter.add(record, delta)
+        return record
+
+    async def train(self, num_rounds: float = math.inf) -> None:
+        """Submit an update whenever one is due, for `num_rounds` or until canceled."""
+        node = self.node
+        submitter = node.submitter
+        submitter.set_training(True)
+        num_completed = 0
+        while num_completed < num_rounds:
+            poll_s = get_round_s(node.ledger.records) / 32
+            while submitter.remaining_s > poll_s:
+                await node.clock.sleep(poll_s)
+            await self.submit()
+            num_completed += 1
+        submitter.set_training(False)

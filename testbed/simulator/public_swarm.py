@@ -1,0 +1,384 @@
+"""A public run with the sizes and times of a large preset, on real nodes with a model that is 8,192 times smaller.
+
+Each byte of a delta, of a chunk or of the initial weights stands for `SCALE` bytes, both on the links and in all of a
+node's limits that are given in bytes. Three things do not shrink with the model, and are replaced:
+
+- A node requests four parts of 1 MiB from a peer at once. They share the link and so arrive together. Here, one request
+  for a part of 4 MiB stands for them, and has their timeout.
+- The small model of `10b` has two chunks, not 10,516. A node that needs chunks downloads that many stand-ins of the
+  real size, which every node has that has caught up. It then gets the two chunks for free.
+- A page of the history is as large as in the real run. Its download is one such stand-in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import numpy as np
+from blake3 import blake3
+from msgspec.structs import replace
+
+from spikemesh.errors import PeerUnreachable
+from spikemesh.run.bootstrap import Contact, fetch_weights_from_peers
+from spikemesh.swarm.codec import PART_BYTES, Selection, compute_run_id
+from spikemesh.swarm.crdt import BlobRef, Manifest
+from spikemesh.swarm.crdt.moderation import AddSealer
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.pooling.limits import compute_default_round_s
+from spikemesh.swarm.pooling.link import Link
+from spikemesh.swarm.roles.applicant import Applicant
+from spikemesh.swarm.sync import multipart
+from spikemesh.swarm.sync.catch_up import CatchUp
+from spikemesh.swarm.sync.downloader import Source
+from spikemesh.swarm.sync.gossip import GossipConfig
+from spikemesh.swarm.sync.service import DeferredHandler
+from spikemesh.utils.coordinates import TensorSpec, count_chunks
+from testbed.simulator.bandwidth import LimitedNetwork, LimitedTransport
+from testbed.simulator.clock import VirtualClock
+from testbed.simulator.disk import MemoryBlobs, MemoryStore
+from testbed.simulator.fixtures import ADMIN_KEY, make_identity, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+
+SCALE = 8192
+NUM_PARAMETERS = 689_178_380
+CHUNK_BYTES = 336_000
+LINK_BYTES_PER_S = 50e6 / 8
+SERVER_LINK = Link(100, 100)
+NUM_SEALERS = 3
+ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
+MERGE_S = 20.0
+"""How long a node takes to merge a pool of `10b` or to adopt a manifest. It announces neither before that."""
+CLOSE_S = 240.0
+"""How long a sealer takes to screen a batch and to compute its pool."""
+
+LAG_POLL_S = 5.0
+
+SCALED_CONSTANTS = (
+    *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
+    *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
+    *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
+)
+SCALED_PACKAGES = ("spikemesh.swarm.sync", "spikemesh.swarm.roles", "spikemesh.swarm.pooling", "spikemesh.swarm.node")
+
+NUM_COORDINATES = NUM_PARAMETERS // SCALE
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The real run for which a swarm stands.
+
+    Attributes:
+        assumed_link: What the sealers believe their `sealer_link` to be.
+        guest_links: The guests get these in turn.
+        gossip_mbit: What each node's upload is lowered by, because small messages take no time in the simulator.
+    """
+
+    num_parameters: int = NUM_PARAMETERS
+    num_sealers: int = NUM_SEALERS
+    round_s: float = ROUND_S
+    sealer_link: Link = SERVER_LINK
+    assumed_link: Link = SERVER_LINK
+    guest_links: tuple[Link, ...] = (Link(50, 50),)
+    gossip_mbit: float = 0.0
+
+
+THREE_SERVERS = Setup()
+
+
+@contextlib.contextmanager
+def scale_limits() -> Iterator[None]:
+    """Shrink the nodes' limits together with the model."""
+    requests_per_peer = multipart.REQUESTS_PER_PEER
+    with contextlib.ExitStack() as stack:
+        modules = [module for name, module in sys.modules.items() if name.startswith(SCALED_PACKAGES)]
+        for module in modules:
+            values = {name: getattr(module, name) / SCALE for name in SCALED_CONSTANTS if hasattr(module, name)}
+            if hasattr(module, "PART_BYTES"):
+                values["PART_BYTES"] = requests_per_peer * PART_BYTES // SCALE
+            if hasattr(module, "REQUESTS_PER_PEER"):
+                values["REQUESTS_PER_PEER"] = 1
+            for name, value in values.items():
+                stack.enter_context(mock.patch.object(module, name, value))
+        # These timers have nothing to do here, and would take much of the simulation's time.
+        stack.enter_context(mock.patch("spikemesh.swarm.sync.gossip.SEALER_REDIAL_S", 120.0))
+        stack.enter_context(mock.patch("spikemesh.swarm.sync.repair.PERIOD_S", ROUND_S))
+        cache_bytes = multipart.MAX_CACHE_BYTES // SCALE
+        stack.enter_context(mock.patch.object(multipart.MemoryPartCache.__init__, "__defaults__", (cache_bytes,)))
+        yield
+
+
+async def offload_slowly(size: float, work: Callable[..., Any], /, *args: Any) -> Any:
+    """Run blocking work in the event loop, and let merges and screening take `size` times as long as with `10b`."""
+    name = getattr(work, "__name__", "")
+    if name == "_insert_within_budget" and args[0]:
+        blobs = work.__self__._ledger.store.blobs  # type: ignore[attr-defined]
+        for record, delta in args[0]:  # `Ledger.insert` stores the deltas first, and peers can then download them.
+            blobs.put_verified(record.body.delta_hash, delta)
+        await asyncio.sleep(size * MERGE_S)
+    elif name in ("adopt", "_publish"):
+        await asyncio.sleep(size * MERGE_S)
+    elif name == "close":
+        await asyncio.sleep(size * CLOSE_S)
+    return work(*args)
+
+
+async def _retry(request: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    while True:
+        with contextlib.suppress(PeerUnreachable):
+            return await request()
+        await asyncio.sleep(10.0)
+
+
+class _Blobs(MemoryBlobs):
+    """A node's blobs, and the stand-ins for its chunks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stand_ins: dict[bytes, bytes] = {}
+
+    def has(self, digest: bytes) -> bool:
+        return super().has(digest) or digest in self.stand_ins
+
+    def _read(self, digest: bytes) -> bytes:
+        return self.stand_ins.get(digest) or super()._read(digest)
+
+
+class PublicSwarm:
+    """The sealers of a `Setup` and any number of guests. Use it as an async context manager, inside `scale_limits`.
+
+    Attributes:
+        guests: The honest guests that have caught up, and train.
+        lags_s: For each pool and each of these guests, the time from the pool's signing until the guest has merged it.
+        num_snapshots: How often a node has downloaded the chunks.
+    """
+
+    def __init__(
+        self, setup: Setup = THREE_SERVERS, *, gossip: GossipConfig, seed: int = 0, num_chunks: int | None = None
+    ) -> None:
+        self._setup = setup
+        num_coordinates = setup.num_parameters // SCALE
+        self.theta0 = np.linspace(-1, 1, num_coordinates, dtype=np.float32)
+        self._initial_weights = self.theta0.tobytes()
+        self.genesis = replace(
+            PUBLIC_GENESIS,
+            round_s=setup.round_s,
+            tensors=(TensorSpec("w", (num_coordinates,), num_coordinates, False),),
+            init_hash=blake3(self._initial_weights).digest(),
+            init_bytes=len(self._initial_weights),
+        )
+        self.run_id = compute_run_id(self.genesis)
+        self.rng = random.Random(seed)
+        num_chunks = num_chunks or count_chunks(setup.num_parameters)
+        manifest_bytes = 40 * count_chunks(setup.num_parameters)
+        self.network = LimitedNetwork(
+            bytes_per_s=LINK_BYTES_PER_S, rng=self.rng, blob_scale=SCALE, manifest_bytes=manifest_bytes
+        )
+        self.sealers: list[Node] = []
+        self.guests: list[SimulatedGuest] = []
+        self.lags_s: list[float] = []
+        self.num_snapshots = 0
+        self._gossip = gossip
+        self.model = QuadraticModel(self.theta0)
+        stand_ins = (self.rng.randbytes(CHUNK_BYTES // SCALE) for _ in range(num_chunks))
+        self._stand_ins = {blake3(data).digest(): data for data in stand_ins}
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._stack = contextlib.ExitStack()
+        self._next_index = 0
+        self._pools: dict[bytes, float] = {}  # When each was signed.
+        self._lacking: dict[bytes, list[SimulatedGuest]] = {}
+
+    async def __aenter__(self) -> PublicSwarm:
+        for _ in range(self._setup.num_sealers):
+            self.sealers.append(await self.start_node())
+        admin = self.sealers[0].admin
+        assert admin is not None
+        for sealer in self.sealers[1:]:
+            await asyncio.sleep(self.rng.uniform(0, self._setup.round_s))  # A sealer's rounds begin when it is named.
+            await admin.apply(AddSealer(sealer.id))
+        await asyncio.sleep(5 * self._gossip.period_s)
+        self.spawn(self._watch_lags())
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        self._stack.close()
+        for task in self._tasks:
+            task.cancel()
+        results = await asyncio.gather(*self._tasks, return_exceptions=True)
+        for transport in list(self.network.transports.values()):
+            await transport.close()
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Run `work` in the background until the swarm is closed."""
+        self._tasks.append(asyncio.ensure_future(work))
+        return self._tasks[-1]
+
+    def take_index(self) -> int:
+        self._next_index += 1
+        return self._next_index - 1
+
+    async def start_node(
+        self, *, has_weights: bool = True, needs_place: bool = False, prepare: Callable[[Node], None] | None = None
+    ) -> Node:
+        """Start a node that knows only the first sealer. It downloads the initial weights unless it `has_weights`."""
+        setup = self._setup
+        index = self.take_index()
+        rng = random.Random(self.rng.random())
+        contacts = tuple(sealer.transport.address for sealer in self.sealers[:1])
+        transport = LimitedTransport(self.network, peer_id(index))
+        link = setup.sealer_link if index < setup.num_sealers else setup.guest_links[index % len(setup.guest_links)]
+        transport.upload_bytes_per_s = (link.upload_mbit - setup.gossip_mbit) * 1e6 / 8
+        transport.download_bytes_per_s = link.download_mbit * 1e6 / 8
+        handler = DeferredHandler()
+        transport.is_member = handler.is_member
+        transport.is_established = handler.is_established
+        await transport.start(handler)
+        applicant = Applicant(transport, self.genesis, contacts)
+        if needs_place:
+            while not await _retry(applicant.ask):
+                await asyncio.sleep(applicant.period_s)
+            self._stack.enter_context(applicant.keep_place())
+        if not has_weights:
+            cache = multipart.MemoryPartCache(2 * self.genesis.init_bytes)
+            contact = Contact(self.run_id, contacts)
+            await _retry(partial(fetch_weights_from_peers, transport, contact, self.genesis, cache, None, rng))
+
+        blobs = _Blobs()
+        blobs.put_verified(self.genesis.init_hash, self._initial_weights)
+        blobs.stand_ins = self._stand_ins if has_weights else {}
+        store = MemoryStore()
+        store.blobs = blobs
+        # A header does not shrink with the model, and must not cost the sealer places.
+        update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
+        node = Node(
+            identity=make_identity(index),
+            ledger=Ledger(store, self.genesis, self.run_id, self.theta0, budget_bytes=0),
+            transport=transport,
+            clock=VirtualClock(),
+            rng=rng,
+            admin_key=ADMIN_KEY if index == 0 else None,
+            pooling=self.model.pooling if index < setup.num_sealers else None,
+            gossip=self._gossip,
+            link=Link(*(mbit * update_ratio for mbit in setup.assumed_link)),
+            offload=partial(offload_slowly, setup.num_parameters / NUM_PARAMETERS),
+        )
+        applicant.is_starting = lambda: not node.submitter.has_trainer
+        # The sealers are the only members. Asking the ledger instead would take a third of the simulation's time.
+        node.peers.is_member = set(map(peer_id, range(setup.num_sealers))).__contains__  # type: ignore[assignment, method-assign]
+        self._use_stand_ins(node, blobs)
+        if prepare is not None:
+            prepare(node)
+        handler.bind(node.handler, node.peers)
+        self.spawn(node.run())
+        await node.bootstrap(contacts)
+        return node
+
+    def _use_stand_ins(self, node: Node, blobs: _Blobs) -> None:
+        catch_up = node.catch_up
+
+        def copy_from_sealer(digest: bytes) -> None:
+            for sealer in self.sealers:
+                if sealer.ledger.store.blobs.has(digest):
+                    blobs.put_verified(digest, sealer.ledger.store.blobs.get(digest))
+
+        async def fetch_page(page: BlobRef, sources: Sequence[Source]) -> None:
+            digest, data = next(iter(self._stand_ins.items()))
+            await catch_up.download(digest, len(data), sources)
+            copy_from_sealer(page.hash)
+
+        async def download_chunks(sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
+            self.num_snapshots += 1
+            for digest in sizes:
+                copy_from_sealer(digest)
+            try:
+                # Stand-ins that an interrupted attempt has stored are kept, as chunks are.
+                stored = set(blobs.hashes())
+                missing = {digest: len(data) for digest, data in self._stand_ins.items() if digest not in stored}
+                await CatchUp._download_chunks(catch_up, missing, sources)
+            except BaseException:
+                for digest in sizes:
+                    blobs.delete(digest)
+                raise
+            blobs.stand_ins = self._stand_ins
+            for digest in self._stand_ins:
+                blobs.delete(digest)
+
+        def are_deltas_cheaper(start: Manifest, manifest: Manifest) -> bool:
+            """A newcomer needs the chunks, as it would after the first hours of a run."""
+            if len(node.ledger.records):  # It has joined before the first seal, and computes its chunks.
+                blobs.stand_ins = self._stand_ins
+            is_newcomer = not blobs.stand_ins
+            return not is_newcomer and CatchUp._are_deltas_cheaper(catch_up, start, manifest)
+
+        catch_up._are_deltas_cheaper = are_deltas_cheaper  # type: ignore[method-assign]
+        catch_up._fetch_unless_stored = fetch_page  # type: ignore[assignment, method-assign]
+        catch_up._download_chunks = download_chunks  # type: ignore[method-assign]
+
+    async def add_guests(self, count: int) -> None:
+        """Start guests that have the initial weights."""
+        for _ in range(count):
+            self.guests.append(SimulatedGuest(await self.start_node(), self.model))
+            self.spawn(self.guests[-1].train())
+
+    async def follow_link(self) -> None:
+        """Be a guest that starts with nothing, waits for a place, and then trains."""
+        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_place=True), self.model)
+        self.guests.append(guest)
+        await guest.train()
+
+    async def time_newcomer(self) -> float:
+        """Start a node with nothing, and return the seconds until it has all pools that the first sealer has."""
+        start_s = asyncio.get_running_loop().time()
+        node = await self.start_node(has_weights=False)
+        while node.ledger.replica.digest != self.sealers[0].ledger.replica.digest:
+            await asyncio.sleep(LAG_POLL_S)
+        return asyncio.get_running_loop().time() - start_s
+
+    async def seal_after_next_pool(self) -> None:
+        """Have the first sealer seal at the worst moment, when no other node has its newest pool yet."""
+        sealer = self.sealers[0]
+        known = set(sealer.ledger.records.tail)
+
+        def has_new_pool() -> bool:
+            tail = sealer.ledger.records.tail
+            return any(key not in known and record.body.signer == sealer.id for key, record in tail.items())
+
+        await sealer.admission.wait_for(has_new_pool)
+        await sealer.sealer.seal()
+
+    @property
+    def num_pools(self) -> int:
+        return len(self._pools)
+
+    @property
+    def worst_lag_s(self) -> float:
+        """The longest lag so far, including that of the pools which some guest still lacks."""
+        now_s = asyncio.get_running_loop().time()
+        return max([0.0, *self.lags_s, *(now_s - self._pools[record_id] for record_id in self._lacking)])
+
+    async def _watch_lags(self) -> None:
+        while True:
+            await asyncio.sleep(LAG_POLL_S)
+            now_s = asyncio.get_running_loop().time()
+            for sealer in self.sealers:
+                for record in sealer.ledger.records.iter_newest(NUM_SEALERS):
+                    if record.body.pool is not None and record.id not in self._pools:
+                        self._pools[record.id] = record.body.time_s
+                        self._lacking[record.id] = list(self.guests)
+            for record_id, guests in list(self._lacking.items()):
+                lacking = [guest for guest in guests if record_id not in guest.node.ledger.records]
+                self.lags_s += [now_s - self._pools[record_id]] * (len(guests) - len(lacking))
+                self._lacking[record_id] = lacking
+                if not lacking:
+                    del self._lacking[record_id]

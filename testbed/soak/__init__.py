@@ -1,0 +1,1 @@
+"""Run real nodes under random faults, and judge the outcome."""

@@ -1,0 +1,266 @@
+"""Inject one fault, wait for evidence that it has had an effect, and heal it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from blake3 import blake3
+
+from spikemesh.notices import Code
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.merged_weights import read_records
+from spikemesh.swarm.store import get_blob_path
+from testbed.soak.processes import EXIT_DISK_FULL, SoakNode
+from testbed.soak.schedule import SEALERS, Fault, File, Kind
+from testbed.soak.world import BALLAST, World
+
+MAX_UPDATES_APART = 400
+"""The loser of a race between sealers must still have its deltas, so a partition stays within half the disk budget."""
+
+NUM_ROLLED_BACK = 20
+MAX_ROLLBACK_TRIES = 20
+NUM_DOOMED = 2
+"""How many updates a node that is cut off publishes after the ban or the rollback that it has not received."""
+
+
+def inject(world: World, fault: Fault) -> None:
+    """Play a fault, and wait until all members publish and receive updates again."""
+    INJECTORS[fault.kind](world, fault)
+    world.log("  healed")
+    world.release()
+    counts = {node: node.num_acknowledged for node in world.members.values()}
+    world.wait("all members publish", lambda: all(node.num_acknowledged > count for node, count in counts.items()))
+    world.wait_until_spread()
+    world.activate("witness")  # Some leaks would show only in the node that seals.
+    world.log("  recovered")
+
+
+def kill(world: World, fault: Fault) -> None:
+    node = world.members[fault.target]
+    world.activate(fault.target)
+    node.kill()
+    world.sleep_until(world.elapsed_s + fault.duration_s)
+    world.restart(node)
+
+
+def partition(world: World, fault: Fault) -> None:
+    """Cut a sealer off until it and another one have sealed histories of which neither extends the other."""
+    node = world.members[fault.target]
+    rivals = [world.members[role] for role in SEALERS if role != fault.target]
+
+    def has_raced() -> bool:
+        own = read_records(node.folder.path).manifest.history
+        others = (read_records(rival.folder.path).manifest.history for rival in rivals)
+        return any(own.count_common(other) < min(len(own), len(other)) for other in others)
+
+    world.activate(fault.target)
+    world.chores["limit"] = _limit_updates(world)
+    world.cut_off(node, *(world.members[role] for role in fault.bystanders))
+    world.sleep_until(world.elapsed_s + fault.duration_s)
+    world.wait("two sealers race", has_raced)
+    world.log("  two sealers have raced")
+    world.cut_off()
+    world.wait_until_spread()
+    del world.chores["limit"]
+
+
+def _limit_updates(world: World) -> Iterator[None]:
+    limit = sum(node.num_acknowledged for node in world.nodes) + MAX_UPDATES_APART
+    while sum(node.num_acknowledged for node in world.nodes) < limit:
+        yield
+    for node in world.members.values():
+        node.hold()
+
+
+def fill_disk(world: World, fault: Fault) -> None:
+    """Keep a disk full until its node has stopped, and has stopped again after a restart."""
+    node = world.members[fault.target]
+    ballast = node.folder.path / BALLAST
+
+    def fill_and_check() -> bool:
+        with ballast.open("ab") as file, contextlib.suppress(OSError):  # The node may take some of the space first.
+            os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(ballast).free)
+        return node.pid is None
+
+    world.activate(fault.target)
+    node.expected_exit = EXIT_DISK_FULL
+    world.wait(f"{node.name} stops on a full disk", fill_and_check)
+    node.launch()
+    node.expected_exit = EXIT_DISK_FULL
+    world.wait(f"{node.name} stops again", fill_and_check)
+    ballast.unlink()
+    world.restart(node)
+
+
+def flip_bit(world: World, fault: Fault) -> None:
+    if fault.file is File.BUCKET:
+        _flip_in_bucket(world, fault)
+    else:
+        _flip_in_folder(world, fault)
+
+
+def _flip_in_folder(world: World, fault: Fault) -> None:
+    """Damage a file while its node is down, because a running node reads some files only once a day."""
+    node = world.members[fault.target]
+    node.kill()
+    manifest = read_records(node.folder.path).manifest.body
+    digests = {
+        File.WEIGHTS: node.folder.read_genesis().init_hash,
+        File.CHUNK: manifest.chunks[0].hash,
+        File.PAGE: manifest.pages[int(fault.position * len(manifest.pages))].hash,
+    }
+    digest = digests[fault.file]
+    path = get_blob_path(node.folder.path / "blobs", digest)
+    _flip(path, fault.position)
+    log_bytes = node.log_path.stat().st_size
+
+    def is_reported() -> bool:
+        lines = node.log_path.read_bytes()[log_bytes:].decode().splitlines()
+        return any(Code.FILE_DAMAGED in line and path.name in line for line in lines)
+
+    def is_repaired() -> bool:
+        is_needed = fault.file is File.WEIGHTS or digest in read_records(node.folder.path).manifest.signed.blobs
+        return _is_intact(path) or not is_needed
+
+    world.restart(node)
+    world.wait(f"{node.name} reports {path}", is_reported)
+    world.wait_for_updates(node, 1)  # Until then, its folder may be unreadable.
+    world.wait(f"{node.name} repairs {path}", is_repaired)
+
+
+def _flip_in_bucket(world: World, fault: Fault) -> None:
+    """Damage a file that only a newcomer reads, and let one join."""
+    folder = world.members["witness"].folder
+    path = world.root / "bucket" / folder.read_run_id().hex() / "blobs" / folder.read_genesis().init_hash.hex()
+    _flip(path, fault.position)
+    visitor = world.join_by_bucket(f"visitor{len(world.nodes)}", "--no-train")
+    world.wait_until_up(visitor)
+    assert _is_intact(path), f"{visitor.name} has started from damaged weights"
+    world.stop(visitor)
+
+
+def _flip(path: Path, position: float) -> None:
+    data = bytearray(path.read_bytes())
+    byte, bit = divmod(int(position * 8 * len(data)), 8)
+    data[byte] ^= 1 << bit
+    path.write_bytes(data)
+
+
+def _is_intact(path: Path) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        return blake3(path.read_bytes()).hexdigest() == path.name
+    return False
+
+
+def remove_admin(world: World, fault: Fault) -> None:
+    """Take away the admin's node and key, until another sealer has taken over."""
+    admin = world.members["admin"]
+    keys = Path(os.environ[ADMIN_KEYS_VARIABLE])
+    world.activate("admin")
+    world.stop(admin)
+    offline = keys.rename(world.root / "offline keys")
+    world.sleep_until(world.elapsed_s + fault.duration_s)
+    _wait_for_takeover(world, admin)
+    offline.rename(keys)
+    world.restart(admin)
+
+
+def _wait_for_takeover(world: World, absent: SoakNode) -> None:
+    remote = world.members["remote"]
+    num_known = absent.statistics().num_records
+
+    def has_new_seal() -> bool:
+        status = remote.statistics()
+        return status.num_sealed > num_known and status.sealers[0] != absent.key
+
+    world.wait(f"another sealer takes over from {absent.name}", has_new_seal)
+
+
+def lose_sealer(world: World, fault: Fault) -> None:
+    """Lose the active sealer's machine for good, once the others have its updates. Replace it with a newcomer."""
+    lost = world.members["sealer"]
+    world.settle()
+    world.activate("sealer")
+    lost.kill()
+    del world.members["sealer"]
+    world.release()
+    _wait_for_takeover(world, lost)
+    newcomer = world.join("newcomer")
+    world.wait_until_up(newcomer)
+    world.members["sealer"] = newcomer
+    world.name_sealer(newcomer)
+    world.command(world.members["admin"], lambda run: run.remove_sealer(lost.key))
+
+
+def ban(world: World, fault: Fault) -> None:
+    """Ban a member that is cut off and trains on. All that it has published until the cut must stay."""
+    world.settle()
+    mallory = world.members["mallory"]
+    earlier = mallory.list_attempts()
+    world.cut_off(mallory)
+    world.release()
+    del world.members["mallory"]
+    outcome = world.command(world.members["admin"], lambda run: run.ban(mallory.key))
+    sealers = [world.members[role] for role in SEALERS]
+    world.wait(
+        "all sealers have the ban",
+        lambda: all(node.statistics().num_decisions >= outcome.num_decisions for node in sealers),
+    )
+    world.wait_for_updates(mallory, NUM_DOOMED)
+    world.cut_off()
+    world.wait("mallory receives the ban", lambda: mallory.statistics().role == "banned")
+    world.forbidden.update(mallory.list_attempts() - earlier)
+
+
+def roll_back(world: World, fault: Fault) -> None:
+    """Roll back from a state that all nodes share, while one of them is cut off and trains on."""
+    admin = world.members["admin"]
+    unaware = world.members[fault.target]
+    doomed = _settle_for_rollback(world)
+    old_id = read_records(admin.folder.path).manifest.body.rollback_id
+    earlier = {node: node.list_attempts() for node in world.members.values()}
+    world.cut_off(unaware)
+    world.command(admin, lambda run: run.rollback(doomed[0].hex()))
+    world.release()
+    world.wait_for_updates(unaware, NUM_DOOMED)
+    world.cut_off()
+    world.forbidden.update(doomed)
+
+    def has_restarted(node: SoakNode) -> bool:
+        return node.read_attempt(node.acknowledged()[-1]).body.rollback_id != old_id
+
+    world.wait("all members continue after the rollback", lambda: all(map(has_restarted, earlier)))
+    for node, attempts in earlier.items():
+        later = node.list_attempts() - attempts
+        world.forbidden.update(update for update in later if node.read_attempt(update).body.rollback_id == old_id)
+
+
+def _settle_for_rollback(world: World) -> list[bytes]:
+    """Settle once the admin's node has the newest deltas, which it lacks after an absence. Return their updates."""
+    admin = world.members["admin"]
+    for _ in range(MAX_ROLLBACK_TRIES):
+        world.settle()
+        records = read_records(admin.folder.path)
+        # The order of the tail may still change, so the first update to remove must be a sealed one.
+        count = max(NUM_ROLLED_BACK, len(records.unsealed) + 1)
+        if admin.statistics().num_reversible >= count:
+            return [record.id for record in records.iter_visible()][-count:]
+        world.release()
+        world.wait_for_updates(admin, 5)
+    raise AssertionError("the admin's node never has the deltas for a rollback")
+
+
+INJECTORS = {
+    Kind.KILL: kill,
+    Kind.PARTITION: partition,
+    Kind.FULL_DISK: fill_disk,
+    Kind.FLIPPED_BIT: flip_bit,
+    Kind.ABSENT_ADMIN: remove_admin,
+    Kind.LOST_SEALER: lose_sealer,
+    Kind.BAN: ban,
+    Kind.ROLLBACK: roll_back,
+}

@@ -1,0 +1,1 @@
+"""Real nodes whose training is replaced by cheap updates."""
