@@ -8,16 +8,14 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.live import Live
 
-from spikemesh.run.monitor.pooling import GuestStatistics
 from spikemesh.ui.demo.live import Row, SwarmDisplay, render_table
 from tests.ui.demo.statistics import OTHER, make_statistics
 
-GUEST = replace(make_statistics(), role="guest", guest=GuestStatistics(), num_own_tokens=27_800)
 ROWS = [
-    Row("worker-1", True, GUEST),
-    Row("worker-2", False, None),
-    Row("worker-3", True, make_statistics(OTHER, loss=None, progress=0.0)),
-    Row("worker-4", True, None),
+    Row("organizer", True, replace(make_statistics(OTHER), worker=None, num_pools=7)),
+    Row("alice", True, replace(make_statistics(), num_own_tokens=27_800)),
+    Row("bob", False, None),
+    Row("carol", True, None),
 ]
 
 
@@ -25,10 +23,10 @@ def test_table_fits_80_columns_and_colors_digests() -> None:
     console = Console(width=80, file=io.StringIO(), record=True)
     console.print(render_table(ROWS))
     html = console.export_html(clear=False)
-    _, training, offline, fresh, starting = console.export_text().splitlines()
-    assert all(value in training for value in ("guest", "training", " 12 ", "2.741", "10.4k", "27.8k", "3f9a5b"))
-    assert offline.split() == ["worker-2", "offline"] and starting.split() == ["worker-4", "starting"]
-    assert "–" in fresh and "#3f9a5b" in html and "#d41e60" in html
+    _, organizer, training, offline, starting = console.export_text().splitlines()
+    assert all(value in training for value in ("training", " 12 ", "10.4k", "27.8k", "3f9a5b"))
+    assert offline.split() == ["bob", "offline"] and starting.split() == ["carol", "starting"]
+    assert "screening" in organizer and "#3f9a5b" in html and "#d41e60" in html
 
 
 def test_terminal_shows_the_table_and_the_progress() -> None:
@@ -36,7 +34,7 @@ def test_terminal_shows_the_table_and_the_progress() -> None:
     console = Console(file=file, width=80, force_terminal=True, color_system=None)
     with Live(console=console, auto_refresh=False) as live:
         SwarmDisplay(console, live).update(ROWS)
-    assert "worker-4" in file.getvalue() and "1M of 2M tokens" in file.getvalue()
+    assert "carol" in file.getvalue() and "1M of 2M tokens" in file.getvalue()
 
 
 def test_log_has_periodic_lines_and_events() -> None:
@@ -46,6 +44,6 @@ def test_log_has_periodic_lines_and_events() -> None:
     for _ in range(15):
         display.update(ROWS)
         now_s += 1
-    display.log("worker-2 was restarted")
-    summary = "3 workers (1 guest) · 1M of 2M tokens (50 %) · loss 2.741 bpb"
-    assert file.getvalue() == f"[  0:00] {summary}\n[  0:10] {summary}\n[  0:15] worker-2 was restarted\n"
+    display.log("bob was restarted")
+    summary = "1 guest · round 7 · 1M of 2M tokens (50 %) · loss 2.741 bpb"
+    assert file.getvalue() == f"[  0:10] {summary}\n[  0:15] bob was restarted\n"

@@ -1,7 +1,7 @@
-"""Show the demo's workers: as a live table on a terminal, and as a line every ten seconds otherwise.
+"""Show the demo's nodes: as a live table on a terminal, and as a line every ten seconds otherwise.
 
-The demo's loop polls each worker's saved statistics, and passes them to `SwarmDisplay.update`. The *digest* is a hash
-of a worker's merged weights, so the workers agree when their digests are equal. A worker's *credit* is the number of
+The demo's loop polls each node's saved statistics, and passes them to `SwarmDisplay.update`. The *digest* is a hash
+of a node's merged weights, so the nodes agree when their digests are equal. A node's *credit* is the number of
 its tokens that count.
 """
 
@@ -24,7 +24,7 @@ from spikemesh.utils.units import format_count, format_token_progress
 
 
 class Row(NamedTuple):
-    """One worker. `statistics` is None while it is offline or starting."""
+    """One node. `statistics` is None while it is offline or starting."""
 
     name: str
     is_running: bool
@@ -38,7 +38,8 @@ class SwarmDisplay:
         self._console = console
         self._live = live
         self._clock = clock
-        self._start_s = self._next_line_s = clock()
+        self._start_s = clock()
+        self._next_line_s = self._start_s + LINE_PERIOD_S
 
     def update(self, rows: Sequence[Row]) -> None:
         if self._live is not None:
@@ -53,43 +54,38 @@ class SwarmDisplay:
 
 @contextmanager
 def show_swarm() -> Iterator[SwarmDisplay]:
-    """Display the workers on stdout during the block. The last table remains visible."""
+    """Display the nodes on stdout during the block. The last table remains visible."""
     console = Console()
     with Live(console=console, auto_refresh=False) if console.is_terminal else nullcontext() as live:
         yield SwarmDisplay(console, live)
 
 
 def render_table(rows: Sequence[Row]) -> Table:
-    """Render one line per worker. A digest's first six hex digits are also an RGB color, so equal ones match."""
-    headers = ("worker", "role", "state", "round", "loss (bpb)", "tokens/s", "credit", "digest")
-    table = Table(*headers, box=None, header_style="dim")
-    for name, is_running, statistics in rows:
-        if statistics is None or (status := statistics.worker) is None:
-            table.add_row(name, "", Text("starting", "yellow") if is_running else Text("offline", "red"))
+    """Render one line per node. A digest's first six hex digits are also an RGB color, so equal ones match."""
+    table = Table("node", "state", "digest", "updates", "tokens/s", "credit", box=None, header_style="dim")
+    for name, is_running, node in rows:
+        if node is None:
+            table.add_row(name, Text("starting", "yellow") if is_running else Text("offline", "red"))
             continue
-        table.add_row(
-            name,
-            Text(statistics.role, "" if statistics.guest is None else "cyan"),
-            Text(status.state, "green"),
-            str(status.round),
-            "–" if status.loss is None else format_bpb(status.loss),
-            format_compact(status.tokens_per_s),
-            format_compact(statistics.num_own_tokens),
-            Text.assemble(("■ ", f"#{statistics.digest[:6]}"), statistics.digest[:6]),
-        )
+        digest = Text.assemble(("■ ", f"#{node.digest[:6]}"), node.digest[:6])
+        if node.worker is None:
+            table.add_row(name, Text("screening", "cyan"), digest)
+            continue
+        speed = format_compact(node.worker.tokens_per_s)
+        credit = format_compact(node.num_own_tokens)
+        table.add_row(name, Text(node.worker.state, "green"), digest, str(node.worker.round), speed, credit)
     return table
 
 
 def summarize(rows: Sequence[Row]) -> str:
-    """Describe all workers in one line, with the run's progress and the mean training loss."""
+    """Describe the run in one line, with its progress and the guests' mean training loss."""
     nodes = [row.statistics for row in rows if row.statistics]
-    statuses = [node.worker for node in nodes if node.worker]
-    parts = [f"{sum(row.is_running for row in rows)} workers"]
-    if num_guests := sum(node.guest is not None for node in nodes):
-        parts[0] += f" ({format_count(num_guests, 'guest')})"
+    workers = [node.worker for node in nodes if node.worker]
+    parts = [format_count(len(workers), "guest")]
     if nodes:
         newest = max(nodes, key=lambda node: node.num_tokens)
+        parts.append(f"round {newest.num_pools}")
         parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
-    if losses := [status.loss for status in statuses if status.loss is not None]:
+    if losses := [worker.loss for worker in workers if worker.loss is not None]:
         parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
     return " · ".join(parts)
