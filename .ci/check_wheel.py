@@ -22,6 +22,7 @@ import numpy as np
 from blake3 import blake3
 from safetensors.numpy import load_file, save_file
 
+from spikemesh.kernels import native
 from spikemesh.lm.create import write_weights_blob
 from spikemesh.lm.presets import load_preset
 from spikemesh.models.spiking.inference.check import compute_runtime_losses
@@ -110,7 +111,7 @@ def add_update(folder: RunFolder, seed: int) -> None:
 def run_node(folder: RunFolder, ticket: str | None = None, *, train: bool = False) -> Iterator[None]:
     """Run a node's process during a `with` block, and check that it then exits cleanly."""
     source = [folder.path] if ticket is None else [ticket, "--folder", folder.path]
-    options = ["--train" if train else "--no-train", "--bind", "127.0.0.1:0", "--nice", "0", "--exit-on-eof", "--quiet"]
+    options = ["--train" if train else "--no-train", "--bind", "127.0.0.1:0", "--set=nice=0", "--exit-on-eof"]
     process = subprocess.Popen([SPIKEMESH, "join", *source, *options], stdin=subprocess.PIPE)
     try:
         wait_until(lambda: folder.ticket_path.exists() or process.poll() is not None, f"{folder.path.name} to start")
@@ -156,6 +157,7 @@ def check_contents() -> None:
             installed.add(file.as_posix())
     modules = {name for name in installed if name.endswith(MODULE_SUFFIXES)}
     assert len(modules) == 1, f"expected one compiled module, found {modules}"
+    assert "generic" in native.instruction_sets, "the kernels were compiled only for this CPU"
     sources = list_package_sources()
     assert not sources - installed, f"the wheel lacks {sources - installed}"
     assert not installed - sources - modules, f"the wheel should not have {installed - sources - modules}"

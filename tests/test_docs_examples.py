@@ -15,6 +15,7 @@ import pytest
 import typer
 
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
+from spikemesh.run.config.node_config import parse_options
 from spikemesh.ui.cli import build_app
 
 ROOT = Path(__file__).parent.parent
@@ -67,7 +68,10 @@ def check_spikemesh_call(arguments: list[str]) -> Iterator[str]:
     if assignments := [value for flag, value in pairwise(arguments) if flag == "--set"]:
         preset = dict(pairwise(arguments)).get("--preset", DEFAULT_PRESET)
         try:
-            load_preset(DEFAULT_PRESET if preset.endswith(".toml") else preset, parse_overrides(assignments))
+            if subcommand in ("join", "config"):
+                parse_options(assignments)
+            else:
+                load_preset(DEFAULT_PRESET if preset.endswith(".toml") else preset, parse_overrides(assignments))
         except ValueError as error:
             yield str(error)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.run.config.node_config import DESCRIPTIONS
 from tests.test_docs_examples import ROOT, get_flags
 
 PACKAGE = ROOT / "src" / "spikemesh"
@@ -50,6 +51,7 @@ def find_bad_names(source: str, subcommand: str) -> Iterator[str]:
         yield from (
             path for path in re.findall(r"\b(?:docs|examples)/[\w/-]+\.\w+", text) if not (ROOT / path).exists()
         )
+        yield from (name for name in re.findall(r"--set[ =]([a-z-]+)=", text) if name not in DESCRIPTIONS)
         yield from re.findall(r"""pip install ["']?spikemesh""", text)  # The package is not on PyPI.
     extras = re.findall(r"(?:require_extras|missing_packages)\(((?:\"\w+\"(?:, )?)+)|\"\.\[([\w,]+)\]\"", source)
     yield from (f"[{extra}]" for extra in re.findall(r"\w+", str(extras)) if extra not in EXTRAS)

@@ -146,9 +146,9 @@ def test_merging_inference_and_help_need_no_other_packages(inputs: list[Path], t
         ["inspect", out],
         ["init", "--show", "nano"],
         ["plan", "--preset", "nano"],
-        ["generate", model, "--length", "2", "--quantize", "int8"],
+        ["generate", model, "--length", "2"],
         ["eval", model, "--data", __file__],
-        ["generate", model, "--watch", "--length", "2", "--quantize", "int8"],
+        ["generate", model, "--watch", "--length", "2"],
         ["export", model, "-o", tmp_path / "dense.safetensors", "--dense"],
         ["merge", model, tmp_path / "dense.safetensors", "-o", tmp_path / "merged.safetensors"],
     ]
@@ -197,7 +197,7 @@ def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path
         file.writestr("old/data.pkl", b"")
     result = run(bare / "spikemesh", "inspect", tmp_path / "old.pt")
     assert result.returncode == 1 and f'needs torch, which is not installed. {hint} ".[train]"' in result.stderr
-    result = run(bare / "spikemesh", "doctor", "--bind", "127.0.0.1:0", "--json")
+    result = run(bare / "spikemesh", "doctor", "--set=bind=127.0.0.1:0", "--json")
     version, *others = json.loads(result.stdout)["findings"]
     assert result.returncode == 1 and version["message"].endswith('".[node,train]"')
     assert {finding["name"] for finding in others} >= {"disk", "socket", "clock"}

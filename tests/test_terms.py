@@ -1,4 +1,4 @@
-"""The source and the docs use one term per concept. See docs/decisions/051-terms.md."""
+"""The source and the docs use one term per concept. See docs/reference/glossary.md."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 SUFFIXES = (".py", ".pyi", ".md", ".js", ".html", ".cpp", ".hpp")
-DECISION = "docs/decisions/051-terms.md"
 
 SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md", "docs/design/wire-format.md")
 """Elsewhere, a model has heads and training has epochs."""
@@ -45,9 +44,7 @@ RETIRED = [
 def list_files(place: str) -> list[Path]:
     path = ROOT / place
     files = sorted(path.rglob("*")) if path.is_dir() else [path]
-    return [
-        file for file in files if file.suffix in SUFFIXES and "vendor" not in file.parts and file != ROOT / DECISION
-    ]
+    return [file for file in files if file.suffix in SUFFIXES and "vendor" not in file.parts]
 
 
 @pytest.mark.parametrize(("pattern", "term", "places"), RETIRED, ids=[term for _, term, _ in RETIRED])

@@ -105,6 +105,11 @@ def test_other_errors_do_not_ask_for_an_upgrade(read: Callable[[], None]) -> Non
     assert "too old" not in str(caught.value)
 
 
+def test_run_with_a_removed_key_is_not_taken_for_a_later_one() -> None:
+    with pytest.raises(SpikemeshError, match="may be older"):
+        read_family(replace(GENESIS, architecture=DEFAULT_FAMILY, model={"block_rate": 0.1}))
+
+
 def test_later_run_is_not_mistaken_for_unreachable_peers(tmp_path: Path) -> None:
     data = encode_later_genesis(new=1)
 

@@ -190,14 +190,20 @@ def advise_extras(*extras: str) -> str:
     return f'In the spikemesh source folder, run: pip install ".[{",".join(extras)}]"'
 
 
-def advise_upgrade() -> str:
-    """Return the hint for a node that has met something from a later version of spikemesh."""
+def advise_upgrade(*, may_be_earlier: bool = False) -> str:
+    """Return the hint for a node that has met something from a later version of spikemesh.
+
+    Args:
+        may_be_earlier: Whether an earlier version could cause the same. An unknown key may be new, or removed.
+    """
     if command := read_install_command():
         how = f"run `{command}`"
     elif (Path(__file__).parents[2] / ".git").exists():  # An editable installation runs in its clone.
         how = "run `git pull && make install` in its source folder"
     else:
         how = "get the run's wheel from its organizer, and run `pip install --force-reinstall WHEEL`"
+    if may_be_earlier:
+        return f"Use the version of spikemesh that created the run, which may be older. If yours is too old, {how}."
     return f"This spikemesh is probably too old. To upgrade it, {how}."
 
 
@@ -247,4 +253,6 @@ def _extra_by_package() -> Mapping[str, str]:
     found = (re.match(r"""([\w.-]+).*\bextra == ["']([\w-]+)""", line) for line in lines)
     matches = (match.groups() for match in found if match)
     modules = ((package.replace("nvidia-ml-py", "pynvml"), extra) for package, extra in matches)
-    return {module: extra for module, extra in modules if module != "spikemesh" and extra not in ("dev", "docs")}
+    return {
+        module: extra for module, extra in modules if module != "spikemesh" and extra not in ("test", "dev", "docs")
+    }

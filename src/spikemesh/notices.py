@@ -236,7 +236,7 @@ class Notice(msgspec.Struct, frozen=True):
 
     Attributes:
         code: The kind of notice. Programs should test this and `fields`, because the wording may change.
-        level: How much it matters, as in `logging`. The command line hides "debug" notices without `--verbose`.
+        level: How much it matters, as in `logging`. The command line hides "debug" notices unless it prints JSON.
         text: What has happened or what is wrong.
         hint: What the user can do about it, if anything. It may name commands, which are in backticks, and flags.
         fields: The facts in the text, as values that JSON can hold. For example, "peer" is a public key in hex.

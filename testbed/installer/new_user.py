@@ -88,7 +88,10 @@ def offer_linux_downloads(host: Host, wheel: Path, python: str) -> None:
 
 @contextmanager
 def run_organizer(
-    path: Path, options: Sequence[str | Path] = ("--preset", "tiny"), user: dict[str, str] | None = None
+    path: Path,
+    options: Sequence[str | Path] = ("--preset", "tiny"),
+    user: dict[str, str] | None = None,
+    package: Path | None = None,
 ) -> Iterator[RunFolder]:
     """Create a run, and keep its founder running. It does not train, so every update is somebody else's.
 
@@ -98,9 +101,11 @@ def run_organizer(
     variables = (user or os.environ) | {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_ADMIN_KEYS": f"{path}-keys"}
     variables["SPIKEMESH_FAMILIES"] = f"{path}-families"
     subprocess.run([*program, "init", path, *options], env=variables, check=True)
-    command = [*program, "join", path, "--no-train", "--exit-on-eof", "--quiet", *JOIN_OPTIONS.split()]
+    if package is not None:
+        subprocess.run([*program, "site", path, "--package", package], env=variables, check=True)
+    command = [*program, "join", path, "--no-train", "--exit-on-eof", *JOIN_OPTIONS.split()]
     folder = RunFolder(path)
-    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE):
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
         wait_until(folder.ticket_path.exists, lambda: "the organizer's ticket")
         yield folder
 
@@ -134,8 +139,9 @@ def train_example(work: Path, host: Host, variables: dict[str, str]) -> None:
     subprocess.run(add_dependency, cwd=program, env=variables, check=True)
     site = host.folder / "site"
     options = ["--public", "--model", EXAMPLE / "spiking_transformer.py", "--tokens", "1B", "--set", "outer.round_s=10"]
-    options += ["--package", EXAMPLE, "--site", site]
-    with run_organizer(work / "public", options, variables) as organizer, ExitStack() as stack:
+    site.mkdir()
+    (work / "public-site").symlink_to(site)
+    with run_organizer(work / "public", options, variables, EXAMPLE) as organizer, ExitStack() as stack:
         # Without relays, the site's ticket needs the address that the node has just got.
         wait_until(lambda: (site / "ticket.txt").read_text().strip() == get_public_ticket(organizer), lambda: site)
         volunteer = work / "volunteer"

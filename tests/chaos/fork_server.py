@@ -72,7 +72,7 @@ def run_volunteer(launch: Launch, parent_pipe: int) -> None:
     FakeTrainer.step_s = STEP_S
     instrument(cheap=True)
     seal_often()
-    sys.argv = ["spikemesh", "join", launch.run, "--bind", "127.0.0.1:0", "--seed", str(launch.seed % 1000)]
+    sys.argv = ["spikemesh", "join", launch.run, "--bind", "127.0.0.1:0", f"--set=seed={launch.seed % 1000}"]
     sys.argv.append("--exit-on-eof")
     if launch.run != launch.folder:
         sys.argv += ["--folder", launch.folder]

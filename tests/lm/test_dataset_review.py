@@ -52,7 +52,8 @@ def test_repository_with_a_script_and_urls_is_refused(server: DatasetServer, run
     server.files = {"name.py": b"import datasets\n", "urls/v1.txt": to_text(URLS)}
     options = "--data", f"hf:{REPO}", "--tokens", "25B"
     folder = tmp_path / "run"
-    commands = [("plan",), ("init", folder, "--preset", "tiny"), ("admin", "steer", folder, "--dry-run")]
+    assert "list of URLs" in run("plan", *options)[1]
+    commands = [("init", folder, "--preset", "tiny"), ("admin", "steer", folder, "--yes")]
     for command in commands:
         code, _, err = run(*command, *options)
         assert code and "epochs" in err and "list of URLs" in err and "--accept-data" in err
@@ -172,9 +173,7 @@ def test_files_like_those_of_c4_get_a_warning_and_those_of_the_pile_are_refused(
         ("init --show tiny", "--public"),
         ("init --show tiny", "FOLDER"),
         ("plan", "--column text"),
-        ("plan", "--accept-data"),
         ("plan --data a.txt", "--column text"),
-        ("plan --data a.txt", "--compression 2"),
         ("plan --set", "outer.round_s=600"),
     ],
 )

@@ -110,7 +110,7 @@ def test_token_is_used_only_for_the_dataset_that_the_worker_names(server: Datase
     run = create(tmp_path / "founder", f"hf:{REPO}")
     with spikemesh.join(run, train=False, **OPTIONS) as founder:
         server.requests.clear()
-        with pytest.raises(DataError, match=f"--hub-token-for {REPO}"):
+        with pytest.raises(DataError, match=f"--set hub-token-for={REPO}"):
             spikemesh.join(founder.ticket, tmp_path / "worker", options={"hub-token-for": "other/name"}, **OPTIONS)
         assert not any(request.authorization for request in server.requests)
         with spikemesh.join(founder.ticket, tmp_path / "worker", options={"hub-token-for": REPO}, **OPTIONS) as worker:

@@ -95,8 +95,6 @@ def test_force_replaces_only_an_export(run: Run, folder: Path, tmp_path: Path, m
     ("command", "message"),
     [
         ("generate --watch", "built-in spiking model"),
-        ("generate --quantize int8", "built-in spiking model"),
-        ("eval --quantize int4", "built-in spiking model"),
         ("export -o out --dense", "built-in spiking model"),
         ("export -o out --quantize int8", "built-in spiking model"),
         ("export -o out --format hf", "Omit --format"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -41,7 +41,7 @@ def make_workers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = 
     return [
         ControlledVolunteer(
             folder / f"volunteer-{number}",
-            ["--seed", str(number), "--bind", f"0.0.0.0:{PUBLIC_PORT + number}", *(first if number == 1 else ())],
+            [f"--set=seed={number}", "--bind", f"0.0.0.0:{PUBLIC_PORT + number}", *(first if number == 1 else ())],
             prefix=host.prefix,
         )
         for number, host in enumerate(hosts, 1)
@@ -104,15 +104,10 @@ def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path:
 # Joining through unresponsive contacts must time out with an error message.
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as held:
-        yield held
-
-
-def start_peer(stack: ExitStack, *command: str) -> str:
-    """Start a peer process that lives until the test ends, and return its first line of output."""
-    process = subprocess.Popen([sys.executable, *command], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+def start_silent_peer(stack: ExitStack, *arguments: str, prefix: Sequence[str] = ()) -> str:
+    """Start a peer that never replies and lives until `stack` closes. Return its ticket."""
+    command = [*prefix, sys.executable, "-m", "tests.network.silent_peer", *arguments]
+    process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
     stack.callback(process.communicate)
     stack.callback(process.kill)
     assert process.stdout is not None
@@ -129,7 +124,7 @@ def mute_socket_ticket(stack: ExitStack, run: RunFolder) -> str:
 
 def silent_node_ticket(stack: ExitStack, run: RunFolder) -> str:
     """Return a ticket for a node that accepts connections and requests but never replies."""
-    return start_peer(stack, "-m", "tests.network.silent_peer", "127.0.0.1:0", run.read_run_id().hex())
+    return start_silent_peer(stack, "127.0.0.1:0", run.read_run_id().hex())
 
 
 def closed_port_ticket(stack: ExitStack, run: RunFolder) -> str:
@@ -161,8 +156,8 @@ def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: P
     for number, contact in enumerate(CONTACTS, 1):
         run = create_fake_run(tmp_path / contact.__name__)
         run.write_peers((to_peer_address(decode_ticket(contact(stack, run)).peers[0]),))
-        volunteers.append(ControlledVolunteer(run.path, ["--seed", str(number), "--bind", "127.0.0.1:0"]))
-    late = ControlledVolunteer(tmp_path / "late", ["--seed", "9", "--bind", "127.0.0.1:0"])
+        volunteers.append(ControlledVolunteer(run.path, [f"--set=seed={number}", "--bind", "127.0.0.1:0"]))
+    late = ControlledVolunteer(tmp_path / "late", ["--set=seed=9", "--bind", "127.0.0.1:0"])
     with LocalSwarm([*volunteers, late]):
         for member in volunteers:
             member.start(str(member.folder.path))

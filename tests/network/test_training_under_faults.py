@@ -11,9 +11,7 @@ it ends.
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -22,21 +20,19 @@ import pytest
 import spikemesh
 from spikemesh.lm.create import create_run
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.ui.demo.processes import LocalSwarm
 from testbed.network.lab import PUBLIC_PORT, Host, Lab, both_ways
 from testbed.volunteers.processes import (
-    ROOT,
     ControlledVolunteer,
     start_all,
     train_more_rounds,
     wait_for,
     wait_until_equal,
 )
+from tests.network.test_faults import start_silent_peer
 
 pytestmark = pytest.mark.long
 
-PERIOD_S = GossipConfig().period_s
 DEGRADED_PERIODS = 15
 """The number of gossip periods within which all nodes must converge during or after a fault.
 
@@ -46,50 +42,6 @@ as many periods as packet loss does. `test_faults.py` has a tighter limit, for n
 
 NUM_ROUNDS = 2
 """The number of rounds that each volunteer must publish during each fault."""
-
-
-class Scenario:
-    def __init__(self, folder: Path, lab: Lab) -> None:
-        self.lab = lab
-        self.middle = lab.host("middle")
-        self.left = lab.host("left", nat=True)
-        self.right = lab.host("right", nat=True)
-        self.elsewhere = lab.host("elsewhere")
-        self.hosts = [self.middle, self.left, self.left, self.right, self.right]
-        create_long_run(folder)
-        self.crew = [self._volunteer(folder, number, host) for number, host in enumerate(self.hosts, 1)]
-        self.took_s: list[tuple[str, float]] = []
-
-    def _volunteer(self, folder: Path, number: int, host: Host) -> ControlledVolunteer:
-        options = ["--data", str(folder / "text"), "--seed", str(number), "--threads", "1"]
-        options += ["--bind", f"0.0.0.0:{PUBLIC_PORT + number}"]
-        return ControlledVolunteer(folder / f"volunteer-{number}", options, step_s=None, prefix=host.prefix)
-
-    def train(self, num_rounds: int = NUM_ROUNDS) -> None:
-        """Let every volunteer publish `num_rounds` more rounds, then hold them all."""
-        train_more_rounds(self.crew, num_rounds)
-
-    def count_published(self) -> list[int]:
-        return [
-            statistics.num_own_updates if (statistics := member.statistics()) is not None else 0 for member in self.crew
-        ]
-
-    def wait_converged(self, label: str, num_periods: int) -> None:
-        """Wait until all volunteers hold every published record and the same accumulator, and record the time."""
-        self.took_s.append((label, wait_until_equal(self.crew, num_periods)))
-
-    def train_and_converge(self, label: str) -> None:
-        self.train()
-        self.wait_converged(label, DEGRADED_PERIODS)
-
-    def cut_and_heal(self, label: str, cut: list[tuple[Host, Host]], num_rounds: int = NUM_ROUNDS) -> None:
-        """Train during a partition, then heal it and time the convergence."""
-        self.lab.set_faults(cut=cut)
-        self.train(num_rounds)
-        statistics = {member.statistics().digest for member in self.crew}  # type: ignore[union-attr]
-        assert len(statistics) > 1, "the partition let packets through"
-        self.lab.set_faults()
-        self.wait_converged(f"after {label}", DEGRADED_PERIODS)
 
 
 def create_long_run(folder: Path) -> None:
@@ -107,72 +59,60 @@ def create_long_run(folder: Path) -> None:
     create_run(run, data=folder / "text", name="script", preset="tiny", seed=0, overrides=overrides)
 
 
-@pytest.fixture
-def scenario(lab: Lab, tmp_path: Path) -> Iterator[Scenario]:
-    scenario = Scenario(tmp_path, lab)
-    with LocalSwarm(list(scenario.crew)):
-        yield scenario
+def test_five_volunteers_converge_through_network_faults(lab: Lab, stack: ExitStack, tmp_path: Path) -> None:
+    middle = lab.host("middle")
+    left = lab.host("left", nat=True)
+    right = lab.host("right", nat=True)
+    elsewhere = lab.host("elsewhere")
+    create_long_run(tmp_path)
+    crew = []
+    for number, host in enumerate([middle, left, left, right, right], 1):
+        options = ["--data", str(tmp_path / "text"), "--seed", str(number), "--threads", "1"]
+        options += ["--bind", f"0.0.0.0:{PUBLIC_PORT + number}"]
+        crew.append(ControlledVolunteer(tmp_path / f"volunteer-{number}", options, step_s=None, prefix=host.prefix))
+    stack.enter_context(LocalSwarm(list(crew)))
 
+    def train_and_converge() -> None:
+        train_more_rounds(crew, NUM_ROUNDS)
+        wait_until_equal(crew, DEGRADED_PERIODS)
 
-def test_five_volunteers_converge_through_network_faults(
-    scenario: Scenario, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    start_all(scenario.crew)
-    wait_for(lambda: all(count >= 1 for count in scenario.count_published()), scenario.crew)
-    scenario.train_and_converge("NAT on both sides")
+    def cut_and_heal(cut: list[tuple[Host, Host]], num_rounds: int = NUM_ROUNDS) -> None:
+        lab.set_faults(cut=cut)
+        train_more_rounds(crew, num_rounds)
+        assert len({member.statistics().digest for member in crew}) > 1, "the partition let packets through"
+        lab.set_faults()
+        wait_until_equal(crew, DEGRADED_PERIODS)
 
-    scenario.lab.set_faults(loss=0.3)
-    scenario.train_and_converge("30 % loss")
-    scenario.lab.set_faults(delay_s=0.2)
-    scenario.train_and_converge("200 ms each way")
-    scenario.lab.set_faults()
+    ticket = start_all(crew)
+    wait_for(lambda: all(member.acknowledged() for member in crew), crew)
+    train_and_converge()
 
-    scenario.lab.change_address(scenario.left)
-    scenario.train_and_converge("an address change behind NAT")
+    lab.set_faults(loss=0.3)
+    train_and_converge()
+    lab.set_faults(delay_s=0.2)
+    train_and_converge()
+    lab.set_faults()
 
-    scenario.cut_and_heal(
-        "a long partition", both_ways([scenario.middle], [scenario.left, scenario.right]), num_rounds=10
-    )
-    scenario.cut_and_heal("blocked inbound packets", [(scenario.middle, scenario.right)])
-    scenario.cut_and_heal("blocked outbound packets", [(scenario.left, scenario.middle)])
+    lab.change_address(left)
+    train_and_converge()
 
-    ticket = scenario.crew[0].folder.ticket_path.read_text().strip()
-    with SilentPeer(scenario, ticket):
-        scenario.train_and_converge("a peer that accepts and never answers")
-        scenario.cut_and_heal(
-            "a partition, beside a silent peer", both_ways([scenario.middle], [scenario.left, scenario.right])
-        )
-    scenario.train_and_converge("no faults")
+    cut_and_heal(both_ways([middle], [left, right]), num_rounds=10)
+    cut_and_heal([(middle, right)])  # Inbound packets are blocked.
+    cut_and_heal([(left, middle)])  # Outbound packets are blocked.
 
-    with capsys.disabled():
-        print(f"\nseconds to equal digests of five volunteers; a gossip period is {PERIOD_S:g} s")  # noqa: T201
-        for label, took_s in scenario.took_s:
-            print(f"  {took_s:5.2f}  {label}")  # noqa: T201
-    for statistics in (member.statistics() for member in scenario.crew):
+    # This peer introduces itself to `middle`, so all nodes dial it, but it never replies.
+    with ExitStack() as silent:
+        run_id = crew[0].folder.read_run_id().hex()
+        assert start_silent_peer(silent, f"0.0.0.0:{PUBLIC_PORT}", run_id, ticket, prefix=elsewhere.prefix)
+        train_and_converge()
+        cut_and_heal(both_ways([middle], [left, right]))
+    train_and_converge()
+
+    for statistics in (member.statistics() for member in crew):
         assert statistics is not None and statistics.num_diverged == statistics.num_rejected == 0
         assert statistics.num_starts == 1  # No node had to be restarted.
     # The loss need not fall from one fault to the next. Each side of a partition weights its updates as if it were the
     # whole swarm, so their sum can overshoot. The model must still end up knowing more than the frequencies of bytes.
     path = tmp_path / "text" / "ast.py"
     frequencies = np.unique(np.fromfile(path, np.uint8), return_counts=True)[1] / path.stat().st_size
-    assert spikemesh.evaluate(scenario.crew[0].folder.path, path).bits_per_byte < -frequencies @ np.log2(frequencies)
-
-
-class SilentPeer:
-    """A peer on a fourth, public host. It introduces itself to `middle`, so all nodes dial it, but it never replies."""
-
-    def __init__(self, scenario: Scenario, ticket: str) -> None:
-        run_id = scenario.crew[0].folder.read_run_id().hex()
-        self._command = [*scenario.elsewhere.prefix, "env", "-C", str(ROOT), sys.executable, "-m"]
-        self._command += ["tests.network.silent_peer", f"0.0.0.0:{PUBLIC_PORT}", run_id, ticket]
-
-    def __enter__(self) -> str:
-        self._process = subprocess.Popen(self._command, stdout=subprocess.PIPE, text=True)
-        assert self._process.stdout is not None
-        line = self._process.stdout.readline().strip()
-        assert line, "the silent peer was not accepted"
-        return line
-
-    def __exit__(self, *error: object) -> None:
-        self._process.kill()
-        self._process.communicate()
+    assert spikemesh.evaluate(crew[0].folder.path, path).bits_per_byte < -frequencies @ np.log2(frequencies)

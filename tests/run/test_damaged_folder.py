@@ -60,9 +60,6 @@ class FakeTraining:
     def estimate_usage(self, genesis: Genesis, settings: object) -> None:
         pass
 
-    def accept_run(self, genesis: Genesis, settings: object) -> FakeTraining:
-        return self
-
     async def make_worker(self, session: NodeSession) -> Worker:
         self.session = session
         return make_virtual_volunteer(session.node, NumpyTrainer(0), session.folder.path, self.num_rounds)
@@ -89,7 +86,7 @@ async def start_node(path: Path, training: FakeTraining, options: Mapping[str, o
             await task
 
     plan = make_plan(path, None, options, training)
-    with print_events(plan.folder, json_lines=False, verbose=False, quiet=False) as print_event:
+    with print_events(plan.folder, json_lines=False) as print_event:
         async with asyncio.timeout(HANG_S), asyncio.TaskGroup() as group:
             group.create_task(run_node(plan, until=run_until_stopped, listeners=[training.record, print_event]))
             await training.is_finished.wait()

@@ -17,7 +17,7 @@ from spikemesh.utils.system.power import POWER_VARIABLE
 from testbed import hang
 from testbed.volunteers.join import create_fake_run
 from tests.run.config.test_parsing import HOUR_S, MIDNIGHT_S
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
+from tests.ui.cli.conftest import Run
 
 
 def test_pause_expires_by_wall_clock_despite_clock_changes(tmp_path: Path) -> None:
@@ -62,17 +62,11 @@ def test_pause_policy_reports_each_reason(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_node_stops_cleanly_at_its_time_limit(
-    run: Run,  # noqa: F811
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-) -> None:
+def test_node_stops_cleanly_at_its_time_limit(run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     folder = create_fake_run(tmp_path)
     monkeypatch.setattr("spikemesh.run.join.parse_duration", lambda value: {"2h": 0.1}[value])
-    for flags in (
-        ["--for", "2h", "--hours", "22-7", "--max-mbit", "2"],
-        [],
-    ):  # The second start uses the saved options.
+    # The second start uses the saved options.
+    for flags in (["--for", "2h", "--hours", "22-7", "--max-mbit", "2"], []):
         code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *flags)
         assert code == 0 and "this node sends at most 2 Mbit/s; stops after 2h" in out
         assert out.index("reached the time limit of 2h") < out.index("stopped with")
@@ -81,7 +75,7 @@ def test_node_stops_cleanly_at_its_time_limit(
 
 
 @pytest.mark.long
-def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_pause_and_resume_commands(run: Run, tmp_path: Path) -> None:
     folder = create_fake_run(tmp_path / "node")
     assert "the node was not paused" in run("resume", folder.path)[1]
     code, out, _ = run("pause", folder.path, "--for", "2h")

@@ -32,11 +32,13 @@ from spikemesh.utils.files.lock import folder_lock
 from testbed.hang import wait_until
 from tests.run.file_kinds import classify_files, damage_file
 from tests.run.moderated import LOOPBACK, create_tiny_run, train
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  fixtures
+from tests.ui.cli.conftest import Run
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def trained(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:  # noqa: F811
+def trained(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
     path = tmp_path_factory.mktemp("runs") / "trained"
     return train(create_tiny_run(path, text, rounds=1, name="original")).path
 
@@ -47,7 +49,7 @@ def folder(trained: Path, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def doctor(run: Run, folder: Path) -> Callable[[], tuple[int, str]]:  # noqa: F811
+def doctor(run: Run, folder: Path) -> Callable[[], tuple[int, str]]:
     """Return a function that returns the doctor's exit code and its complaints about `folder`."""
 
     def call() -> tuple[int, str]:
@@ -64,7 +66,6 @@ def read_log(folder: Path) -> str:
     return "\n".join(map(str, events))
 
 
-@pytest.mark.long
 def test_second_join_names_the_call_that_stops_the_first(folder: Path) -> None:
     node = spikemesh.join(folder, train=False)
     with pytest.raises(StoreBusy, match="this process is already running") as error:
@@ -78,14 +79,12 @@ def test_second_join_names_the_call_that_stops_the_first(folder: Path) -> None:
     spikemesh.join(folder, bind=address).leave()  # The port is free again, although `node` still exists.
 
 
-@pytest.mark.long
 def test_leave_raises_if_another_process_runs_the_node(folder: Path) -> None:
     spikemesh.open(folder).leave()
     with folder_lock(folder), pytest.raises(StoreBusy, match="another process"):
         spikemesh.open(folder).leave()
 
 
-@pytest.mark.long
 def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(folder.parent)
     with spikemesh.join("node", train=False) as node:
@@ -93,7 +92,6 @@ def test_node_survives_a_change_of_directory(folder: Path, monkeypatch: pytest.M
         assert node.ticket and node.name == "original"
 
 
-@pytest.mark.long
 def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
     names = ("status.json", "dataset.json", "position.json", "peers.json", "pause.json", "port", "ticket")
     for path in (*(folder / name for name in names), folder / "events.jsonl", *folder.glob("data-cache/*")):
@@ -102,7 +100,6 @@ def test_inessential_files_are_replaced(folder: Path, doctor: Any) -> None:
     train(folder)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "key"), [("status.json", "run_name"), ("dataset.json", "data"), ("position.json", "dataset")]
 )
@@ -112,7 +109,6 @@ def test_invalid_utf8_in_a_value_is_tolerated(folder: Path, name: str, key: str)
     train(folder)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["identity.key", "invite.key", "admin key"])
 def test_doctor_and_join_name_a_truncated_key(
     folder: Path, doctor: Any, name: str, monkeypatch: pytest.MonkeyPatch
@@ -127,26 +123,17 @@ def test_doctor_and_join_name_a_truncated_key(
         train(folder)
 
 
-def test_trained_folder_has_only_kinds_of_files_whose_damage_is_tested(trained: Path) -> None:
-    assert classify_files(trained)
-
-
-@pytest.mark.long
-def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
+def test_lost_identity_is_replaced_only_on_request(folder: Path, doctor: Any, run: Run) -> None:
     (folder / "identity.key").unlink()
     code, complaints = doctor()
     assert code == 6 and "identity.key is missing or damaged" in complaints
     code, out, _ = run("config", folder, "--new-identity")
     assert code == 0 and "admin sealer" in out
     assert "identity.key" not in read_log(folder)
+    assert run("config", folder, "--new-identity")[0] == 0
+    assert "identity.key" not in read_log(folder), "renewing an intact key is no damage either"
 
 
-@pytest.mark.long
-def test_renewed_identity_is_not_reported(folder: Path, run: Run) -> None:  # noqa: F811
-    assert run("config", folder, "--new-identity")[0] == 0 and "identity.key" not in read_log(folder)
-
-
-@pytest.mark.long
 def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
     invite = (path := folder / "invite.key").read_bytes()
     with spikemesh.join(folder, train=False) as node:
@@ -158,13 +145,7 @@ def test_ticket_is_valid_or_names_the_damaged_file(folder: Path) -> None:
             node.get_ticket()
 
 
-@pytest.mark.long
-def test_changed_genesis_is_named_and_can_be_restored(
-    folder: Path,
-    trained: Path,
-    doctor: Any,
-    run: Run,  # noqa: F811
-) -> None:
+def test_changed_genesis_is_named_and_can_be_restored(folder: Path, trained: Path, doctor: Any, run: Run) -> None:
     path = folder / "genesis.msgpack"
     (folder / "backup" / path.name).unlink()
     path.write_bytes(path.read_bytes().replace(b"original", b"origimal"))
@@ -183,7 +164,6 @@ def test_changed_genesis_is_named_and_can_be_restored(
     assert spikemesh.generate(folder) == spikemesh.generate(trained)
 
 
-@pytest.mark.long
 def test_damaged_training_state_is_named_and_replaced(folder: Path, doctor: Any) -> None:
     for path in (folder / "optimizer").iterdir():
         path.write_bytes(path.read_bytes()[:-1])
@@ -192,7 +172,6 @@ def test_damaged_training_state_is_named_and_replaced(folder: Path, doctor: Any)
     assert str(folder / "optimizer") in read_log(folder)
 
 
-@pytest.mark.long
 def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
     (data := folder.with_name("data.txt")).write_text("words of my own, again and again\n" * 400)
     train(folder, data=data)
@@ -201,8 +180,7 @@ def test_doctor_loads_the_dataset_like_join(folder: Path, doctor: Any) -> None:
     assert code == 8 and "now holds a different dataset" in complaints
 
 
-@pytest.mark.long
-def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: Path, doctor: Any, run: Run) -> None:  # noqa: F811
+def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: Path, doctor: Any, run: Run) -> None:
     paths = [RestorePoint(folder, number, time_s=number).path for number in (1, 2, 3)]
     with Store.open(folder) as store:
         genesis = RunFolder(folder).read_genesis()
@@ -221,7 +199,6 @@ def test_each_damaged_restore_point_is_named_by_doctor_join_and_status(folder: P
     assert [entry["num_updates"] for entry in listed] == [None, None, 1]
 
 
-@pytest.mark.long
 def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Path) -> None:
     admin = spikemesh.open(folder)
     stats = admin.statistics()
@@ -233,12 +210,12 @@ def test_notices_of_a_stopped_worker_last_until_an_update_is_removed(folder: Pat
     assert admin.statistics().worker.notices == ()
 
 
-@pytest.mark.long
-def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:  # noqa: F811
+def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> None:
     async def open_and_close(node: RunFolder) -> None:
         async with open_node(node, node.read_config(), model=LANGUAGE_MODEL, contact=None):
             pass
 
+    # This also fails if a trained folder has a kind of file whose damage is not tested.
     (delta,) = (path for path, kind in classify_files(folder).items() if kind == "tail delta")
     (folder / delta).unlink()
     assert run("config", folder, "--new-identity")[0] == 0
@@ -250,16 +227,14 @@ def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> Non
     assert "files are damaged" in " ".join(run("status", folder)[1].split())
 
 
-@pytest.mark.long
-def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: Path, run: Run) -> None:
     ticket = create_tiny_run(tmp_path / "founder", text, buckets=[tmp_path / "shared"]).ticket
-    command = ("doctor", ticket, "--folder", tmp_path / "new", "--bind", "127.0.0.1:0", "--relay", "none")
+    command = ("doctor", ticket, "--folder", tmp_path / "new", "--set=bind=127.0.0.1:0", "--set=relay=none")
     assert run(*command)[0] == 3
-    assert run(*command, "--bucket", tmp_path / "shared")[0] == 0
+    assert run(*command, f"--set=bucket={tmp_path / 'shared'}")[0] == 0
 
 
-@pytest.mark.long
-def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path, run: Run) -> None:
     old = RunFolder(tmp_path / "old")
     new = RunFolder(tmp_path / "new")
     model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.BatchNorm1d(4))
@@ -275,8 +250,7 @@ def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path,
     np.testing.assert_equal(new_state, old_state)
 
 
-@pytest.mark.long
-def test_member_without_training_pools_guests_updates_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:  # noqa: F811
+def test_member_without_training_pools_guests_updates_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:
     admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
     events: list[Any] = []
     with spikemesh.join(admin, train=False):

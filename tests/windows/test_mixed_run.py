@@ -57,7 +57,7 @@ OVERRIDES = {
     "train.learning_rate": 0.002,
     "train.warmup_steps": 2,
 }
-NODE_OPTIONS = ("--bind", "127.0.0.1:0", "--keep-gb", "0")
+NODE_OPTIONS = ("--bind", "127.0.0.1:0", "--set=keep-gb=0")
 """A node raises this disk budget to its minimum, which is about 20 deltas."""
 
 LONG_ABSENCE = 20
@@ -95,7 +95,7 @@ class MixedRun:
         ticket = self.run.ticket  # It has no address, because no node is running yet.
         self.run.pause()
         # With the default priority, this worker would starve on a busy machine.
-        command = [sys.executable, "-m", "spikemesh", "join", self.linux.path, *NODE_OPTIONS, "--nice", "0"]
+        command = [sys.executable, "-m", "spikemesh", "join", self.linux.path, *NODE_OPTIONS, "--set=nice=0"]
         self.processes.start("linux", command)
         self._start_windows(ticket, "--folder", self.windows.path, "--data", self._data, "--bucket", self._bucket)
         self.processes.wait_until(self.linux.read_statistics)

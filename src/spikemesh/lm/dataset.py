@@ -122,7 +122,9 @@ def _decode(data: bytes, kind: type[T]) -> T:
         decompressed = zlib.decompressobj().decompress(data, MAX_DECODED_BYTES)
         return msgspec.msgpack.decode(decompressed, type=kind)
     except msgspec.ValidationError as error:  # For example, a new field or a new kind of origin.
-        raise UnsupportedFormat(f"cannot read the run's dataset: {error!s:.200}", hint=advise_upgrade()) from error
+        raise UnsupportedFormat(
+            f"cannot read the run's dataset: {error!s:.200}", hint=advise_upgrade(may_be_earlier=True)
+        ) from error
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise InvalidData(f"the description of the run's dataset is malformed: {error}") from error
 
@@ -153,7 +155,7 @@ def list_guest_options(dataset: RunDataset, config: NodeConfig) -> list[str]:
     if dataset.source is None:
         return ["--data", "YOUR_TEXT"]
     if dataset.hub_repo:
-        return ["--hub-token-for", dataset.hub_repo] if config.hub_token_for == dataset.hub_repo else []
+        return ["--set", f"hub-token-for={dataset.hub_repo}"] if config.hub_token_for == dataset.hub_repo else []
     if not isinstance(dataset.source, Listing):
         return []
     is_unencrypted = any(urlsplit(file.name).scheme == "http" for file in dataset.source.train)

@@ -112,7 +112,7 @@ def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> It
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
     if "hub-token-for" in options:
         text = "the dataset needs a login, so each worker needs access to it. The run's validation set quotes it"
-        hint = f"Tell the workers to allow the use of their tokens (--hub-token-for {options['hub-token-for']})."
+        hint = f"Tell the workers to allow the use of their tokens (--set hub-token-for={options['hub-token-for']})."
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
 
 

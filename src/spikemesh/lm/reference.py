@@ -137,5 +137,5 @@ def check_device(family: Family, train: TrainConfig, plan: DevicePlan) -> None:
         raise SpikemeshError(
             f"a test of the model gives the loss {loss:.3g} on {plan.device} in {plan.precision}, but {expected:.3g} "
             "on the CPU, so training there could harm the run's model.",
-            hint="Try full precision (--precision fp32), or train on the CPU (--device cpu).",
+            hint="Try full precision (--set precision=fp32), or train on the CPU (--device cpu).",
         )

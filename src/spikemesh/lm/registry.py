@@ -173,7 +173,9 @@ def explain_errors(name: str, hint: str = "") -> Iterator[None]:
 
 
 def explain_other_code(name: str, difference: str) -> ModelMismatch:
-    hint = f"Undo any edits to the model's code. {advise_upgrade()}" if name in BUILT_IN else ASK_ORGANIZER
+    hint = ASK_ORGANIZER
+    if name in BUILT_IN:
+        hint = f"Undo any edits to the model's code. {advise_upgrade(may_be_earlier=True)}"
     if path := _find_remembered_file(name):  # It may belong to another run, and it hides an installed family.
         hint = f"Without --model, that name stands for {path}. {hint}"
     return ModelMismatch(

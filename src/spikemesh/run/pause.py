@@ -114,7 +114,7 @@ class PausePolicy:
         if self._hours and (start := find_next_start(self._hours, now_s)) is not None:
             return Notice.warning(Code.PAUSED_OUTSIDE_HOURS, f"training is paused until {start}", next_start=start)
         if self._pause_on_battery and self._is_on_battery(now_s):
-            hint = "Plug it in, or start the node with --no-pause-on-battery."
+            hint = "Plug it in, or start the node with --set pause-on-battery=false."
             return Notice.warning(
                 Code.PAUSED_ON_BATTERY, "training is paused while the machine is on battery", hint=hint
             )

@@ -42,7 +42,7 @@ class TicketChanged(Exception):
 
 
 class TimeLimit(Exception):
-    """The `--for` duration has passed."""
+    """The duration of the option `for` has passed."""
 
 
 class Waiter:

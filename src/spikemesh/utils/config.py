@@ -62,7 +62,7 @@ class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
         try:
             return cls.from_dict(values)
         except InvalidData as error:
-            raise UnsupportedFormat(error.problem, hint=advise_upgrade()) from error
+            raise UnsupportedFormat(error.problem, hint=advise_upgrade(may_be_earlier=True)) from error
 
     def to_dict(self) -> dict[str, bool | int | float | str]:
         """Return all fields by name, in the order of their definition."""

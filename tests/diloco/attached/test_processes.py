@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import spikemesh
-from benchmarks.swarm.support import attached_ranks
-from benchmarks.swarm.support.attached_scripts import EXAMPLES, ROOT, count_added_lines, run_workers
 from spikemesh.run.merged_weights import read_merged_weights
 from testbed import hang
 from testbed.machine import skip_unsupported
+from testbed.volunteers.attached_scripts import EXAMPLES, ROOT, count_added_lines, run_workers
+from tests.diloco.attached import attached_ranks
 from tests.diloco.attached.support import LOOPBACK, get_relative_error
 
 pytestmark = pytest.mark.long
@@ -115,7 +115,7 @@ def test_slurm_script_trains_like_one_process(tmp_path: Path) -> None:
     slurm = {"SLURM_JOB_NODELIST": "a", "SLURM_JOB_NUM_NODES": "1", "SLURM_GPUS_ON_NODE": "2", "SLURM_JOB_ID": "7"}
     environment = os.environ | attached_ranks.ENVIRONMENT | slurm
     environment["PATH"] = f"{tmp_path}:{environment['PATH']}"
-    command = ["bash", ROOT / "examples" / "slurm.sbatch", ranks.path, "--seed", "0", "--bind", LOOPBACK["bind"]]
+    command = ["bash", ROOT / "examples" / "slurm.sbatch", ranks.path, "--set=seed=0", "--bind", LOOPBACK["bind"]]
     process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True)
     try:
         hang.wait_until(lambda: process.poll() is not None or bool(ranks.log()), lambda: "no update")

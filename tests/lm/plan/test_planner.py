@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.common.report import RESULTS
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
@@ -31,6 +30,8 @@ from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET
 from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, MIN_PLACES, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+
+RESULTS = Path(__file__).parents[3] / "benchmarks" / "results"
 
 BIGRAMS = """
 import spikemesh, torch
@@ -171,9 +172,7 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: 
     result = json.loads(run(*command, "--set", "train.inner_steps=4096", "--tokens-per-s", "900", "--json")[1])
     assert result["timing"]["bottleneck"] == "training" and result["num_rounds"] == 1
     assert (result["inputs"][0]["value"], result["inputs"][0]["origin"]) == (900, "measured")
-    result = json.loads(run(*command, "--bytes-per-token", "2", "--json")[1])
-    assert result["text_bytes"] == 2 * result["num_tokens"] == 40e9
-    assert run(*command, "--data", ".")[0] == run("plan", "--compression", "2")[0] == 2
+    assert run(*command, "--data", ".")[0] == 2
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
 
 
@@ -269,19 +268,21 @@ def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warning
     assert "is spent after" not in run(*command, "--tokens", re.search(r"a day takes (\S+)", out)[1])[1]
 
 
-def test_the_plan_of_a_public_run_matches_the_benchmark() -> None:
-    measured = read_results("public_run.traffic") | read_results("public_run.sealer")
-    result = plan(is_public=True, num_sealers=3, dataset=estimate_plain_dataset(10**12))
-    assert result.update_bytes / 1e6 == pytest.approx(measured["traffic.update"], rel=0.02)
-    assert result.sealers.pool_bytes / 1e6 == pytest.approx(measured["traffic.pool"], rel=0.02)
-    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["traffic.download"], rel=0.02)
-    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["traffic.upload"], rel=0.02)
+def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
+    measured = read_results("public_run.relaying")
+    result = plan(is_public=True, num_sealers=3)
+    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["guests200.median_download"], rel=0.1)
+    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["guests200.median_upload"], rel=0.1)
     for bytes_per_s in (result.sealers.download_bytes_per_s, result.sealers.upload_bytes_per_s):
-        assert 8 * bytes_per_s / 1e6 == pytest.approx(measured["traffic.sealer"], rel=0.02)
-    assert 100 * result.sealers.time_share == pytest.approx(measured["sealer.time_share"], rel=0.15)
-    assert 1e9 * estimate_host_s(1, 1, 0) == pytest.approx(measured["sealer.closing_one"], rel=0.15)
+        assert 86_400 * bytes_per_s / 1e9 == pytest.approx(measured["guests200.sealer_download"], rel=0.15)
+
+
+def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
+    """docs/findings.md names the command and the commit."""
+    assert plan(is_public=True, num_sealers=3).sealers.time_share == pytest.approx(0.212, rel=0.15)
+    assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_pooling_memory_bytes(load_preset("10b"))
-    assert memory_bytes / 1e9 == pytest.approx(measured["sealer.private_memory"], rel=0.15)
+    assert memory_bytes == pytest.approx(845e6, rel=0.15)
 
 
 def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811

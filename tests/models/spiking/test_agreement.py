@@ -91,5 +91,5 @@ def test_fault_is_refused(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     inject, culprit = FAULTS[fault]
     inject(monkeypatch)
     family, train_config, _ = load_preset("1b")
-    with pytest.raises(SpikemeshError, match=f"{culprit}.*--precision fp32.*--device cpu"):
+    with pytest.raises(SpikemeshError, match=f"{culprit}.*--set precision=fp32.*--device cpu"):
         compare_with_cpu(family, train_config, PLAN).require_close("the GPU")

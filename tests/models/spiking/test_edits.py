@@ -87,7 +87,6 @@ def test_commands_follow_an_edit_or_refuse(run: Run, text: Path, tmp_path: Path)
             "export -o a.safetensors",
             "export -o a --format hf",
             "generate --watch",
-            "eval --quantize int8",
         ):
             code, _, error = run(*command.split(), folder)
             assert code and "other losses" in error and not any(tmp_path.glob("a*"))

@@ -1,7 +1,5 @@
 """Naming and removing sealers, commands from outdated state, and undoing a wrong sum."""
 
-# ruff: noqa: F811  Fixtures are imported by name.
-
 from __future__ import annotations
 
 import asyncio
@@ -33,7 +31,7 @@ from testbed.volunteers.join import create_fake_run
 from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, add_update, open_stopped_ledger, set_options
 from tests.run.restore.keeping import Keeping, make_wrong_sum
-from tests.ui.cli.conftest import Run, run  # noqa: F401
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -105,8 +103,8 @@ def test_a_mistyped_sealer_is_refused_or_pointed_out(admin: spikemesh.Run, run: 
 def test_preview_warns_of_removing_the_own_node(admin: spikemesh.Run, run: Run) -> None:
     for key in admin.members().sealers:
         for command, *options in (["ban"], ["sealer", "--remove"]):
-            code, out, err = run("admin", command, admin.path, key, *options, "--dry-run")
-            assert code == 0 and ("YOUR OWN NODE" in out) == (key != BOB_KEY), err
+            code, out, err = run("admin", command, admin.path, key, *options)
+            assert code == MODERATION_ERROR and ("YOUR OWN NODE" in out) == (key != BOB_KEY), err
 
 
 def test_removing_a_sealer_whose_invite_is_unknown_excludes_nobody(admin: spikemesh.Run) -> None:
@@ -169,9 +167,9 @@ def test_a_reset_needs_force_while_a_higher_one_has_not_arrived(admin: spikemesh
         body = decide(ledger.records, Retract((update.id,))).decision.body
         ledger.add_decisions([sign_decision(body, ledger.genesis, require_admin_key(ledger.genesis).private_key)])
     for words in (("retract", update.id.hex()), ("rollback", update.id.hex()), ("ban", BOB_KEY)):
-        code, _, err = run("admin", words[0], admin.path, words[1], "--dry-run")
+        code, _, err = run("admin", words[0], admin.path, words[1])
         assert code == MODERATION_ERROR and "(--force)" in err
-        assert run("admin", words[0], admin.path, words[1], "--dry-run", "--force")[0] == 0
+        assert run("admin", words[0], admin.path, words[1], "--force")[2].endswith("Pass --yes.\n")
     assert run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--force", "--yes")[0] == 0
     assert admin.members().sealers == (get_key(admin),)
 
@@ -226,7 +224,7 @@ def test_removing_a_forger_returns_to_the_newest_point_before_its_sum(
     forged = save_point_later(admin, 2 * HOUR_S)
     update = admin.log()[0].id
     for refused in (("retract", update), ("rollback", forged), ("ban", BOB_KEY, "--retract")):
-        code, _, err = run("admin", refused[0], admin.path, *refused[1:], "--dry-run")
+        code, _, err = run("admin", refused[0], admin.path, *refused[1:])
         assert code == MODERATION_ERROR and "wrong sum" in err
 
     code, out, _ = run("admin", words[0], admin.path, BOB_KEY, *words[1:], "--yes")
@@ -281,7 +279,7 @@ def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run
         wait_for_same_records(group.admin, group.alice, group.bob)
         digest = group.let_bob_forge()
 
-        out = run("admin", "sealer", path, bob, "--remove", "--dry-run")[1]
+        out = run("admin", "sealer", path, bob, "--remove")[1]
         assert "could not check the sum of the first 2 updates" in out and "no other sealer" not in out
         (pin,) = (point for point in group.alice.restore_points() if point.is_pinned)
         outcome = group.admin.rollback(shutil.copy(pin.path, tmp_path))

@@ -158,6 +158,19 @@ def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> Non
     assert folder.read_config() == NodeConfig(name="Ada", relay="none")
 
 
+def test_config_command_sets_options_and_repairs_the_file(tmp_path: Path, run: Run) -> None:  # noqa: F811
+    folder = create_fake_run(tmp_path)
+    (tmp_path / "config.toml").write_text("keep-gb = lots")
+    values = ["keep-gb=0.5", "name=007", "pause-on-battery=false", f"seed={2**64 - 1}", "tensorboard=logs"]
+    assert run("config", tmp_path, *(f"--set={value}" for value in values))[0] == 0
+    logs = str(Path("logs").absolute())
+    expected = NodeConfig(keep_gb=0.5, name="007", pause_on_battery=False, seed=2**64 - 1, tensorboard=logs)
+    for invalid in ("typo=1", "nice", "nice=20", "keep-gb=nan", f"seed={2**64}", "bucket=s3://key:secret@x"):
+        code, _, err = run("config", tmp_path, "--set=name=Bo", "--set", invalid)
+        assert code == 2 and "secret@" not in err, invalid
+    assert folder.read_config() == expected
+
+
 def test_invalid_option_does_not_block_the_ticket(tmp_path: Path, run: Run) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path / "node")
     folder.write_config(NodeConfig(bucket=(str(tmp_path / "bucket"),), relay="none"))

@@ -69,6 +69,13 @@ def test_timestamp_includes_the_date_of_another_day() -> None:
         ("http://a,none", "'none' must be in lowercase, and cannot be combined"),
         ("127.0.0.1:3340", "'127.0.0.1:3340' does not start with http://"),
         ("http://a:port", "'http://a:port' has an invalid host or port"),
+        *(
+            (url, "invalid host or port")
+            for url in ("http://", "http://:80", "http://a:0", "http://a:99999", "http://[::1")
+        ),
+        *((url, "a query or a fragment") for url in ("https://a/?token=secret", "https://a#x")),
+        *((url, "does not start") for url in ("", "ftp://a")),
+        ("http://" + "x" * 300, "307 characters"),
         ("http://a/relay", "'http://a/relay' has a path"),
         ("http://a b", "'http://a b' has a space"),
         ("https://name:secret@a", "has credentials"),

@@ -1,7 +1,5 @@
 """Using restore points through the command line and the Python API, with real nodes."""
 
-# ruff: noqa: F811  Fixtures are imported by name.
-
 from __future__ import annotations
 
 import asyncio
@@ -30,7 +28,7 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from testbed.hang import HANG_S, wait_until
 from tests.run.moderated import LOOPBACK, PoisonedRun
 from tests.run.restore.keeping import make_disguised_erasure, make_wrong_sum
-from tests.ui.cli.conftest import Run, run  # noqa: F401
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -116,8 +114,8 @@ def test_rollback_to_a_restore_point_needs_no_deltas(template: PoisonedRun, tmp_
     assert code == 12 and "restore points" in err
 
     with join_member(admin.path, tmp_path / "member") as member:
-        code, out, _ = run("admin", "rollback", admin.path, point.path, "--dry-run")
-        assert code == 0 and "this removes 3 updates" in out and "bpb afterward" in out
+        code, out, _ = run("admin", "rollback", admin.path, point.path)
+        assert code == 12 and "this removes 3 updates" in out and "bpb afterward" in out
         assert read_records(admin.path).num_visible == 5
         outcome = admin.rollback(point.path)
         assert (outcome.is_delivered, outcome.num_updates) == (True, 2)
@@ -138,13 +136,11 @@ def test_a_members_file_is_evaluated_and_restored_by_a_running_node(
     (point,) = spikemesh.open(template.path).restore_points()
     sent = shutil.copy(point.path, tmp_path)
     with spikemesh.join(admin.path, train=False):
-        code, out, err = run("admin", "rollback", admin.path, sent, "--dry-run", "--json")
-        assert code == 0, err
-        preview = json.loads(out)
-        assert preview["num_updates"] == 2 and preview["loss_after_nats"] < preview["loss_before_nats"]
+        preview = admin.rollback(sent, dry_run=True)
+        assert preview.num_updates == 2 and preview.loss_after_nats < preview.loss_before_nats
         assert read_records(admin.path).num_visible == 5
 
-        received = admin.path / "restore-points" / preview["restore_point"]
+        received = admin.path / "restore-points" / preview.restore_point
         sample = tmp_path / "sample.txt"
         sample.write_text("import os\n" * 20)
         assert len({spikemesh.evaluate(path, sample).bits_per_byte for path in (received, point.path)}) == 1
@@ -188,7 +184,7 @@ def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, t
             assert "restore-points/copy.zip" in run(*words)[2]
     copied_back = shutil.copy(tmp_path / "backup.zip", point.path.with_name("copy.zip"))
     assert run("export", copied_back, "-o", out)[0] == 0
-    assert "this removes 3 updates" in run("admin", "rollback", path, copied_back, "--dry-run")[1]
+    assert "this removes 3 updates" in run("admin", "rollback", path, copied_back)[1]
 
 
 def test_a_lone_admin_without_blobs_is_told_to_start_a_new_run(template: PoisonedRun, tmp_path: Path, run: Run) -> None:

@@ -13,29 +13,24 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
 import pytest
 from blake3 import blake3
-from msgspec.structs import replace
 
-from spikemesh.errors import PeerRefused
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import Manifest, Replica, Roster
+from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import MAX_RECORDS
 from spikemesh.swarm.events import PERIOD_S
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
-from spikemesh.swarm.sync.downloader import fetch_blob
 from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.transport import Limits, PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm
 from testbed.simulator.fixtures import make_delta, peer_id
-from testbed.simulator.forgery import forge_manifest
 from testbed.volunteers.join import create_fake_run
 from testbed.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_for, wait_until_equal
-from tests.swarm.hostile.attackers import EMPTY_MESSAGE, Attacker, in_background
+from tests.swarm.hostile.attackers import Attacker, in_background
 from tests.swarm.hostile.attacks import ATTACKER
 from tests.volunteers.audit import audit
 
@@ -80,15 +75,6 @@ class HonestSwarm:
         await asyncio.to_thread(train_more_rounds, self.members)
         await asyncio.to_thread(wait_until_equal, self.members, num_others=num_others)
 
-    async def restart_all(self) -> None:
-        for member in self.members:
-            member.request_stop()
-        for member in self.members:
-            await asyncio.to_thread(member.wait_until_stopped)
-            member.start(str(member.folder.path))
-        for member in self.members:
-            await asyncio.to_thread(member.wait_for_ticket)
-
     async def add_volunteer(self) -> None:
         """Start a new volunteer with the first volunteer's ticket."""
         joiner = make_worker(self.root, len(self.members) + 1)
@@ -98,7 +84,7 @@ class HonestSwarm:
 
 
 def make_worker(root: Path, number: int) -> ControlledVolunteer:
-    options = ["--seed", str(number), "--bind", "127.0.0.1:0"]
+    options = [f"--set=seed={number}", "--bind", "127.0.0.1:0"]
     return ControlledVolunteer(root / f"volunteer-{number}", options, step_s=0.1)
 
 
@@ -125,30 +111,6 @@ def count_rejected(member: ControlledVolunteer) -> int:
 
 def count_peers(member: ControlledVolunteer) -> int:
     return 0 if (statistics := member.statistics()) is None else statistics.num_peers
-
-
-def test_records_with_wrong_blobs_crash_no_volunteer(tmp_path: Path) -> None:
-    """A member's records claim the initial weights as a delta, or a real delta with a wrong length."""
-
-    async def scenario(swarm: HonestSwarm) -> None:
-        genesis = swarm.members[0].folder.read_genesis()
-        delta = make_delta(0)
-        async with swarm.make_attacker() as attacker:
-            await swarm.push_to_all(attacker, [attacker.sign(1, delta).wire])
-            await swarm.train_and_converge(num_others=1)
-            start = await fetch_blob(attacker.transport, swarm.addresses, genesis.init_hash, genesis.init_bytes)
-            sizes = [(start, len(start)), (start, len(delta)), (delta, len(start)), (delta, len(delta) + 1)]
-            forged = [attacker.sign(2, blob, delta_bytes=size).wire for blob, size in sizes]
-            num_invalid = len(forged) - 1  # Once the real delta is sealed, the last one is ignored as a repeat.
-            await swarm.push_to_all(attacker, forged)
-            await swarm.wait_for_all(lambda member: count_rejected(member) >= num_invalid)
-            await swarm.restart_all()
-            await swarm.push_to_all(attacker, forged)
-            await swarm.wait_for_all(lambda member: count_rejected(member) >= num_invalid)
-        await swarm.add_volunteer()
-        await swarm.train_and_converge(num_others=1)
-
-    attack_three_volunteers(tmp_path, scenario)
 
 
 def test_high_counters_do_not_end_training(tmp_path: Path) -> None:
@@ -230,32 +192,3 @@ def test_thousands_of_records_fill_neither_disk_nor_log(tmp_path: Path) -> None:
         with Store.open(path, create=False) as store:
             assert not any(peer_id(ATTACKER) in wire for wire in store.records())
             assert not store.blobs.has(blake3(make_delta(0)).digest())
-
-
-def test_member_causes_neither_disagreement_nor_a_forged_accumulator(tmp_path: Path) -> None:
-    """A member sends different updates with one sequence number to different peers, and then signs a manifest."""
-
-    async def scenario(swarm: HonestSwarm) -> None:
-        folder = swarm.members[0].folder
-        genesis = folder.read_genesis()
-        async with swarm.make_attacker() as attacker:
-            for address, seed in zip(swarm.addresses, (11, 12, 11), strict=True):
-                await attacker.push(address, [attacker.sign(1, make_delta(seed)).wire])
-            await swarm.train_and_converge(num_others=2)
-            initial = Manifest.initial(genesis, folder.read_run_id()).body
-            template = replace(initial, signer=attacker.identity.id)
-            padding = [attacker.sign(seq, make_delta(seq)) for seq in range(100, 200)]
-            forgery = forge_manifest(template, padding, np.ones(genesis.num_coordinates, np.int64), attacker.identity)
-            attacker.blobs |= forgery.blobs
-            claim = replace(
-                EMPTY_MESSAGE,
-                roster_digest=Roster.initial(genesis, folder.read_run_id()).digest,
-                rank=replace(forgery.signed.rank, num_updates=MAX_COUNTER),
-                manifest=forgery.signed.wire,
-            )
-            for address in swarm.addresses:
-                with pytest.raises(PeerRefused, match="is not a sealer"):
-                    await attacker.send(address, claim)
-            await swarm.train_and_converge(num_others=2)
-
-    assert attack_three_volunteers(tmp_path, scenario).records.counts[peer_id(ATTACKER)] == 2

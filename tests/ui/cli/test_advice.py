@@ -27,13 +27,6 @@ def test_wrong_folder_leads_to_the_run(run: Run, node: RunFolder, folder: str) -
         assert code == 3 and f"did you mean {Path('runs/ada')}?" in err and f"init {folder}" not in err
 
 
-def test_missing_folder_names_every_way_to_create_one(run: Run, node: RunFolder) -> None:
-    err = run("ticket", "other")[2]
-    assert "`spikemesh init " in err and "`spikemesh join " in err and "`spikemesh.attach`" in err
-    assert "there is no folder 'runs/adam'" in run("doctor", "runs/adam")[2]
-    assert "hf download" not in run("inspect", "runs/other")[2]
-
-
 @pytest.mark.parametrize("weights", ["model.safetensors", "model-00001-of-00002.safetensors"])
 def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weights: str) -> None:
     write_safetensors(tmp_path / weights, {"wte.weight": f32(1)})
@@ -42,11 +35,9 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
     assert "spikemesh's own spiking models" in err and "transformers" in err and "spikemesh export" not in err
 
 
-def test_column_is_recommended_only_where_it_works(run: Run, tmp_path: Path) -> None:
+def test_column_is_recommended_for_a_table(run: Run, tmp_path: Path) -> None:
     model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path)
     table = tmp_path / "rows.jsonl"
     table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
     evaluate = ("eval", model, "--data", table)
     assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0
-    code, _, err = run("demo", "--folder", tmp_path / "demo", "--data", table)
-    assert code == 8 and "'body'" in err and "only the column 'text'" in err and "--column" not in err

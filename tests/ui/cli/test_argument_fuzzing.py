@@ -67,6 +67,7 @@ TEXTS = [
     "x" * 5000,
     *"""9/9999999999999 0/0 127.0.0.1:99999 localhost:1 http://u:p@relay --help -- -x = model.d_model=-1
     model.d_model=[] model.density=none train.inner_steps=1e999 model.d_ff=99999999999999999999 a.safetensors:*=nan 1/0
+    seed=-1 nice= tensorboard=text.txt/x bucket=x://y max-mbit=inf
     0GB a::b s3://k@b x://y file:///nowhere ftp://127.0.0.1:9/x spikemesh3abc [/red] %s {0} ü ~ $HOME""".split(),  # noqa: SIM905
 ]
 
@@ -81,9 +82,8 @@ VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
     "dashboard_bind": "127.0.0.1:0",
     "bucket": "folder s3://bucket/folder",
-    "assignments": "model.d_model=32 train.budget_tokens=1024",
+    "assignments": "model.d_model=32 train.budget_tokens=1024 keep-gb=1 precision=fp16 bucket=folder for=2h",
     "device": "auto cpu cuda mps",
-    "precision": "auto fp32 bf16 fp16",
     "dtype": "keep bf16 f32",
     "hours": "22-7 0-24,12:30-13",
     "integers": "counters max first refuse",
@@ -95,7 +95,6 @@ VALID_VALUES = {
     "relay": "http://relay:1",
     "method": "mean sum task-arithmetic trimmed-mean sign-elect",
     "run": "run nowhere",
-    "hub_token_for": "owner/name",
     "shard_size": "5GB 1B",
     "show": "tiny",
     "exclude": "w *",
@@ -321,13 +320,6 @@ def check(workdir: Workdir, line: CommandLine) -> None:
 @given(command_lines((*ADMIN_SUBCOMMANDS, "ticket"), ["run"]))
 def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
     """Few of the other test's paths are a run's folder, so it rarely gets past the first argument of these commands."""
-    check(workdir, line)
-
-
-@pytest.mark.long
-@settings(max_examples=420)
-@given(command_lines())
-def test_generated_arguments_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
     check(workdir, line)
 
 

@@ -47,14 +47,11 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     [
         (("generate", "RUN", "--prompt", "\udcff"), "expected UTF-8 text"),
         (("generate", "RUN", "--temperature", "nan"), "expected a finite number"),
-        (("join", "RUN", "--seed", "-1"), "-1 is not in the range"),
         (("join", "RUN", "--threads", "-3"), "got -3"),
         (("join", "RUN", "--threads", "100000"), "got 100000"),
-        (("join", "RUN", "--keep-gb", "nan"), "expected a finite number"),
-        (("join", "RUN", "--hub-token-for", "name"), "OWNER/NAME"),
+        (("join", "RUN", "--set", "threads=100000"), "got 100000"),
+        (("join", "RUN", "--set", "name=a", "--name", "b"), "not both"),
         (("join", "RUN", "--bind", ""), "expected ip:port"),
-        (("join", "RUN", "--keep-gb", "inf"), "inf is not in the range"),
-        (("join", "RUN", "--nice", "1000000000"), "is not in the range"),
         (("join", "RUN", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
         (("init", "new", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
@@ -291,13 +288,9 @@ def test_options_are_not_saved_if_the_run_does_not_fit(
 ) -> None:
     monkeypatch.setattr("spikemesh.lm.worker.plan_device", Mock(side_effect=InsufficientMemory("too large")))
     before = new_run.read_config()
-    assert "too large" in run("join", new_run.path, "--data", text, "--micro-batch", 999, "--bind", "127.0.0.1:0")[2]
-    assert new_run.read_config() == before
-
-
-def test_unusable_bind_address_is_not_saved(run: Run, new_run: RunFolder) -> None:
-    before = new_run.read_config()
-    assert run("join", new_run.path, "--no-train", "--bind", "192.0.2.7:0")[0] == 4
+    assert (
+        "too large" in run("join", new_run.path, "--data", text, f"--set=micro-batch={999}", "--bind", "127.0.0.1:0")[2]
+    )
     assert new_run.read_config() == before
 
 

@@ -23,7 +23,7 @@ from spikemesh.lm.registry import FAMILIES_VARIABLE
 from spikemesh.models.benchmark import StepTimes, extrapolate_round
 from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process
+from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process, command
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
 from spikemesh.utils.progress import SILENT
@@ -68,6 +68,7 @@ def run_here(request: Request, add_row: AddRow, *_: object) -> None:
 def run_bench(preset: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
     """Return a function that runs all parts in this process, and returns the JSON report."""
     monkeypatch.setattr(bench, "run_in_process", run_here)
+    monkeypatch.setattr(command, "NUM_TIMED_STEPS", 2)
     connect = socket.socket.connect
 
     def connect_locally(self: socket.socket, address: tuple[str, int]) -> None:
@@ -93,7 +94,7 @@ def test_bench_reports_speed_memory_agreement_and_a_round(
 ) -> None:
     if in_background:  # This is how a CUDA device publishes.
         monkeypatch.setattr("spikemesh.lm.train.trainer.FOREGROUND_DEVICES", ())
-    report = run_bench("--precision", "fp16", "--micro-batch", "2", "--steps", "2")
+    report = run_bench("--set=precision=fp16", "--set=micro-batch=2")
     assert report["ok"], report
     speed = report["plain_speed"]
     assert speed["peak_bytes"] > speed["estimated_bytes"] > 0
@@ -153,8 +154,8 @@ def test_bench_fails_if_the_device_computes_a_wrong_gradient(
         return y.detach() + 0 * y if is_faulty else y
 
     monkeypatch.setattr(BlockSparseLinear, "forward", faulty)
-    report = run_bench("--precision", "fp16", "--steps", "1")
-    assert not report["ok"] and "--precision fp32" in report["plain_fp16_failed"]
+    report = run_bench("--set=precision=fp16")
+    assert not report["ok"] and "--set precision=fp32" in report["plain_fp16_failed"]
     assert report["plain_speed"]["tokens_per_s"] > 0 and report["round_speed"]["tokens_per_s"] > 0
 
 

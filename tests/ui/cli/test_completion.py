@@ -39,10 +39,10 @@ def make_request(shell: str, line: str) -> dict[str, str]:
         ("admin r", ["retract", "rollback"]),
         ("admin ban run --re", ["--retract"]),
         ("--version jo", ["join"]),
-        ("join run --hub-", ["--hub-token-for"]),
+        ("join run --max-", ["--max-mbit"]),
         ("join run --device c", ["cpu", "cuda"]),
-        ("join run --threads 9999 --data /dev/null --precision b", ["bf16"]),
-        *((f"{command} --preset ", PRESET_NAMES) for command in ("init", "plan", "doctor --bench", "demo")),
+        ("join run --threads 9999 --data /dev/null --device m", ["mps"]),
+        *((f"{command} --preset ", PRESET_NAMES) for command in ("init", "plan", "doctor --bench")),
         ("init --show ti", ["tiny"]),
         # Without candidates, each shell completes a file name.
         ("init --preset ./", []),

@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import shlex
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
@@ -45,6 +44,7 @@ class WorkStarted(BaseException):
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("early")
     (folder / "text.txt").write_text("some words to train on\n" * 500)
+    spikemesh.create(folder / "run", preset="tiny", data=folder / "text.txt")
     return folder
 
 
@@ -54,24 +54,24 @@ def forbid_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         raise WorkStarted
 
     monkeypatch.chdir(folder)
-    shutil.rmtree("run", ignore_errors=True)
-    spikemesh.create("run", preset="tiny", data="text.txt")
     for name in REAL_WORK:
         monkeypatch.setattr(name, start_work)
     before = set(folder.rglob("*"))
+    config = Path("run/config.toml").read_bytes()
     yield
-    assert set(folder.rglob("*")) == before
+    assert set(folder.rglob("*")) == before and Path("run/config.toml").read_bytes() == config
 
 
 COMMANDS = {
-    "join run --hub-token-for name": "OWNER/NAME",
+    "join run --set hub-token-for=name": "OWNER/NAME",
     "join run --eval-data text.txt --data missing": "missing does not exist",
     "join run --eval-data missing": "missing does not exist",
     "join run --bind 203.0.113.1:0": "an address of this machine",
-    "join run --dashboard-bind nonsense": "expected ip:port",
-    "join run --dashboard-bind 0.0.0.0:8470": "needs a token",
-    "join run --tensorboard text.txt/logs": "Invalid path",
+    "dashboard run --bind nonsense": "expected ip:port",
+    "dashboard run --bind 0.0.0.0:8470": "needs a token",
+    "join run --set tensorboard=text.txt/logs": "Invalid path",
     "join TICKET --folder text.txt/node": "Invalid path",
+    "join run --relay example.org": "http(s)://host:port",
     "init new --bucket memory://x": "memory://x",
     "init new --preset huge": "unknown preset",
     "init new --eval-data text.txt --set train.batch_size=999999999": "batch_size = 999999999",
@@ -81,7 +81,7 @@ COMMANDS = {
     "init new --from run --preset huge": "unknown preset",
     "init new --from run --data missing": "missing does not exist",
     "init text.txt/new": "Invalid path",
-    "demo --no-dashboard --folder text.txt/demo": "Invalid path",
+    "demo --folder text.txt/demo": "Invalid path",
     "eval missing --data text.txt": "no model file or run folder",
     "eval run --data missing": "missing does not exist",
     "export run -o missing/model.safetensors": "missing does not exist",
@@ -89,6 +89,26 @@ COMMANDS = {
     "generate run --watch --length 999999999": "at most 1,000 bytes",
     "generate run --watch -o missing/spikes.svg": "missing does not exist",
     "dashboard run --report missing/report.html": "missing does not exist",
+    "generate --watch -o x.pdf": "ends in .svg or .png",
+    "dashboard run --no-sample": "applies only with --report",
+    "dashboard run --report a.html --bind 127.0.0.1:0": "cannot be combined with --report",
+    "config run --new-identity --unset relay": "cannot be combined with --new-identity",
+    "doctor --device auto": "applies only with --bench",
+    "doctor --set precision=fp32": "has no effect",
+    "doctor run --bench": "RUN cannot be combined with --bench",
+    "doctor --bench --set bind=127.0.0.1:0": "has no effect",
+    "generate run -o a.svg": "applies only with --watch",
+    "generate run --length 0": "applies only with --watch",
+    "generate run --watch --top-k 0": "cannot be combined with --watch",
+    # A missing input is reported before a bad output.
+    "export mistyped -o adapter": "mistyped",
+    "export mistyped -o text.txt --format hf": "mistyped",
+    "generate mistyped --watch -o text.txt": "mistyped",
+    "dashboard mistyped --report text.txt": "mistyped",
+    "merge mistyped -o text.txt": "mistyped",
+    "merge mistyped -o text.txt --dry-run": "mistyped",
+    "merge storybook --base mistyped -o text.txt": "mistyped",
+    "init . --from mistyped": "mistyped",
     "admin retract run not-an-id": "hex digits",
     "admin rollback run a": "hex digits",
 }

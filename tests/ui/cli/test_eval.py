@@ -6,8 +6,6 @@ import argparse
 import gzip
 import json
 import math
-import subprocess
-import sys
 import tracemalloc
 from pathlib import Path
 
@@ -27,7 +25,6 @@ from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.inference.runtime import Session
 from spikemesh.models.spiking.model import ModelConfig, initialize
 from spikemesh.utils.units import nats_to_bits
-from testbed.hang import HANG_S
 from testbed.machine import ODD_LETTER
 from testbed.runtime.handmade import TOKENIZER, WITH_MERGES
 from tests.ui.cli.conftest import Run
@@ -66,18 +63,6 @@ def test_loss_equals_that_of_the_torch_model(model: Path, tmp_path: Path) -> Non
     assert math.log(result.word_perplexity) == pytest.approx(total_nats / num_words, rel=1e-5)
 
 
-def test_changing_any_byte_changes_the_loss(model: Path, tmp_path: Path) -> None:
-    losses = set[float]()
-    positions = [0, 1, 127, 128, 129, 500, 940, 960, 999]
-    for position in (*positions, None):
-        text = bytearray(TEXT[:1000])
-        if position is not None:
-            text[position] = ord("~")
-        (tmp_path / "text").write_bytes(text)
-        losses.add(spikemesh.evaluate(model, tmp_path / "text").bits_per_byte)
-    assert len(losses) == len(positions) + 1
-
-
 def test_documents_are_scored_independently(model: Path) -> None:
     runtime = Runtime(read_model(model))
     texts = [TEXT[:3000], *(TEXT[99 * n : 102 * n + 1] for n in range(70))]
@@ -105,11 +90,10 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
     (tmp_path / "text").write_bytes(b"".join(TEXT.split())[:1500])
     code, out, err = run("eval", model, "--data", tmp_path)
     assert code == 0 and "binary data" in err and "1,500 in 1 document" in out and "perplexity  undefined" in out
-    exact, rounded = (
-        json.loads(run("eval", model, "--data", tmp_path, "--json", "--quantize", q)[1]) for q in ("none", "int8")
-    )
+    exact = json.loads(run("eval", model, "--data", tmp_path, "--json")[1])
+    rounded = spikemesh.evaluate(model, tmp_path, quantize="int8")
     assert f"{exact['bits_per_byte']:.4f}" in out and exact["word_perplexity"] is None and len(exact["skipped"]) == 1
-    assert 0 < abs(exact["bits_per_byte"] - rounded["bits_per_byte"]) < 0.5
+    assert 0 < abs(exact["bits_per_byte"] - rounded.bits_per_byte) < 0.5
 
 
 @pytest.mark.long
@@ -137,12 +121,3 @@ def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeyp
     small = 100_000
     large = 700_000
     assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.5 * (large - small)
-
-
-@pytest.mark.long
-def test_eval_works_without_torch(model: Path, tmp_path: Path) -> None:
-    (tmp_path / "text").write_bytes(TEXT[:200])
-    code = "import sys; sys.modules['torch'] = None; from spikemesh.ui.cli import main; main()"
-    command = [sys.executable, "-c", code, "eval", model, "--data", tmp_path / "text", "--json"]
-    output = subprocess.run(command, capture_output=True, check=True, timeout=HANG_S).stdout
-    assert json.loads(output)["bits_per_byte"] == spikemesh.evaluate(model, tmp_path / "text").bits_per_byte

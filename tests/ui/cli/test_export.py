@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+import spikemesh
 from spikemesh.models.loading import load_model_file
 from spikemesh.models.spiking.model import build_model_metadata, read_model_file
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
@@ -25,21 +26,6 @@ def source(parents: list[Path], tmp_path: Path) -> Path:
     return path
 
 
-def test_safetensors(run: Run, source: Path, tmp_path: Path) -> None:
-    compact = tmp_path / "compact.safetensors"
-    out = tmp_path / "out.safetensors"
-    code, output, _ = run("export", source, "--out", compact)
-    assert code == 0 and f"{CONFIG.layout.num_weights:,} weights ({CONFIG.layout.num_parameters:,} trainable" in output
-    assert output.splitlines()[1].rpartition(", ")[0] in run("inspect", compact)[1]
-    assert run("export", compact, "--out", out, "--dense")[0] == 0
-    assert read_metadata(out.read_bytes()) == {"format": "pt", **build_model_metadata(CONFIG)}
-    tensors = read_tensor_file(out.read_bytes())
-    expected = read_tensor_file(source.read_bytes())
-    assert tensors.keys() == expected.keys()
-    assert all(np.array_equal(tensors[name], expected[name]) for name in expected)
-    assert run("generate", out, "--length", "3")[0] == 0
-
-
 def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path) -> None:
     dense = tmp_path / "dense.safetensors"
     compact = tmp_path / "compact.safetensors"
@@ -49,7 +35,9 @@ def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path)
     tokens = torch.tensor([[*b"def area(width, height):"]])
     logits = DenseModel(CONFIG, tensors)(tokens)
     torch.testing.assert_close(logits, load_model_file(parents[0]).double()(tokens)[0])
-    assert run("export", dense, "-o", compact)[0] == 0
+    assert read_metadata(dense.read_bytes()) == {"format": "pt", **build_model_metadata(CONFIG)}
+    size = f"{CONFIG.layout.num_weights:,} weights ({CONFIG.layout.num_parameters:,} trainable"
+    assert size in run("export", dense, "-o", compact)[1] and size in run("inspect", compact)[1]
     assert compact.read_bytes() == parents[0].read_bytes()
 
 
@@ -57,17 +45,10 @@ def test_quantized_file_is_not_quantized_again(run: Run, source: Path, tmp_path:
     out = tmp_path / "int4.safetensors"
     other = tmp_path / "other.safetensors"
     assert run("export", source, "-o", out, "--quantize", "int4")[0] == 0
-    expected = run("generate", source, "--length", "30", "--quantize", "int4")
-    assert run("generate", out, "--length", "30") == expected
-    assert run("generate", out, "--length", "30", "--quantize", "int4") == expected
-    for command in (
-        ("generate", out),
-        ("generate", out, "--watch"),
-        ("eval", out, "--data", __file__),
-        ("export", out, "-o", other),
-    ):
-        code, _, err = run(*command, "--quantize", "int8")
-        assert code == 11 and "already quantized to int4" in err
+    expected = spikemesh.generate(source, num_bytes=30, quantize="int4")
+    assert spikemesh.generate(out, num_bytes=30) == spikemesh.generate(out, num_bytes=30, quantize="int4") == expected
+    code, _, err = run("export", out, "-o", other, "--quantize", "int8")
+    assert code == 11 and "already quantized to int4" in err
     assert run("export", source, "-o", other, "--quantize", "int8", "--dense")[0] == 2
     assert not other.exists()
 

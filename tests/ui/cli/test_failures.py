@@ -7,6 +7,7 @@ import io
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -70,8 +71,7 @@ def full_pipe() -> Iterator[int]:
     ("option", "blocked"),
     [
         ("--json-lines", ["stdout"]),
-        ("--verbose", ["stdout", "stderr"]),
-        ("--dashboard-bind=127.0.0.1:0", ["stdout"]),
+        ("--name=Ada", ["stdout", "stderr"]),
     ],
 )
 def test_node_runs_and_stops_without_a_reader(tmp_path: Path, full_pipe: int, option: str, blocked: list[str]) -> None:
@@ -163,7 +163,7 @@ damage.TRAINING_RETRY_S = 0.1
 @needs_posix("renaming open folders")
 def test_worker_outlasts_failed_training_and_a_lost_subfolder(tmp_path: Path, text: Path) -> None:
     folder = spikemesh.create(tmp_path / "node", preset="tiny", data=text, tokens=10**7).path
-    with join(folder, "--quiet", "--nice", "0", code=FAILING_STEPS) as process:
+    with join(folder, "--set=nice=0", code=FAILING_STEPS, stdout=subprocess.DEVNULL) as process:
         wait_while_running(process, lambda: count_updates(folder) > 0)
         assert count_events(folder, Code.NODE_RESTARTING) == 2
 

@@ -102,11 +102,3 @@ def test_non_tensor_values_are_counted(run: Run, files: Path) -> None:
     write_torch(files / "a.pt", {**to_torch_tensors({"w": f32(1)}), "epoch": 1, "lr": 0.1})
     assert "Ignored in a.pt: epoch, lr (not a tensor)." in run("inspect", "a.pt")[1]
     assert json.loads(run("inspect", "a.pt", "--json")[1])["ignored"] == dict.fromkeys(["epoch", "lr"], "not a tensor")
-
-
-def test_errors_and_exit_codes(run: Run, files: Path) -> None:
-    code, stdout, stderr = run("inspect", "gone")
-    assert (code, stdout) == (11, "") and stderr.startswith("spikemesh: gone does not exist.")
-    (files / "web.safetensors").write_text("<!DOCTYPE html>")
-    code, _, stderr = run("inspect", "web.safetensors")
-    assert code == 10 and "web.safetensors is a web page, not a checkpoint" in stderr

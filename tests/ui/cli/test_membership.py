@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import shutil
 import stat
@@ -160,17 +159,16 @@ def test_ban_reaches_a_running_member(tmp_path: Path, run: Run) -> None:
         admin.ban(Identity.load_or_create(alice.path).id.hex())
         wait_until(lambda: get_role(alice) == "banned", alice.statistics)
     assert "banned" in run("status", alice.path)[1]
-    assert "banned" in run("doctor", alice.path, "--bind", "127.0.0.1:0")[1]
+    assert "banned" in run("doctor", alice.path, "--set=bind=127.0.0.1:0")[1]
 
 
 def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text: Path, run: Run) -> None:
     folder = create_tiny_run(tmp_path / "admin", text, rounds=2).path
 
     def read_budget() -> int:
-        return json.loads(run("admin", "steer", folder, "--json")[1])["budget_tokens"]
+        return spikemesh.open(folder).settings().budget_tokens
 
     assert run("admin", "steer", folder, "--tokens", "lots")[0] == 2
-    assert run("admin", "steer", folder, "--tokens", "1.5M", "--dry-run")[0] == 0 and read_budget() == 1024
     assert run("admin", "steer", folder, "--tokens", "1.5M")[0] == 0 and read_budget() == 1_500_000
     assert "1.5M" in run("admin", "steer", folder)[1] and "1.5M" in run("status", folder)[1]
 
@@ -215,7 +213,8 @@ def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
     assert "250 updates" in describe_progress(folder.read_statistics()).fields["parts"]
 
     culprit = keys[0].hex()[:10]
-    preview = read("ban", culprit, "--retract", "--dry-run")
+    preview = run("admin", "ban", admin.path, culprit, "--retract")[1].splitlines()
+    assert "\x1b" not in "".join(preview)
     assert len(preview) < 40 and any(min(keys[1:150]).hex()[:10] in line for line in preview)
     assert "this removes 150 updates (150 tokens of training) and keeps 100" in preview
     outcome = admin.ban(culprit, retract=True)
@@ -236,8 +235,8 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     with join_elsewhere(admin.invite("alice"), tmp_path / "alice", **options) as alice:
         alice.wait(HANG_S)
     assert not alice.sync().is_signed, "this uploads whatever the node had not uploaded when it stopped"
-    outcome = json.loads(run("admin", "sync", admin.path, "--json")[1])
-    assert (outcome["num_updates"], outcome["is_signed"], outcome["is_delivered"]) == (1, True, True)
+    outcome = admin.sync()
+    assert (outcome.num_updates, outcome.is_signed, outcome.is_delivered) == (1, True, True)
     assert guest.sync().num_updates == 1
     assert get_digest(admin) == get_digest(alice) == get_digest(guest) and not read_records(guest.path).tail
     assert not admin.sync().is_signed, "this deletes the updates that the previous sync sealed"
@@ -272,14 +271,14 @@ def short_join(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_join")
-@pytest.mark.parametrize("options", [(), ("--verbose",), ("--json-lines",)], ids=str)
+@pytest.mark.parametrize("options", [(), ("--json-lines",)], ids=str)
 def test_piped_output_and_logs_contain_no_secret(tmp_path: Path, run: Run, options: tuple[str, ...]) -> None:
     admin = create_fake_run(tmp_path / "admin")
     member = tmp_path / "member"
     add_update(admin, 1, make_delta(0))
     with spikemesh.join(admin.path, train=False, **LOOPBACK) as node:
         ticket = node.invite("alice")
-        words = ("--folder", member, "--bind", "127.0.0.1:0")
+        words = ("--folder", member, "--set=bind=127.0.0.1:0")
         results = [run("join", ticket, *words, "--no-train", *options)]
         assert ("--json-lines" in options) != ("ticket is a secret" in results[0][1])
         if not options:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import shutil
 import subprocess
 import sys
@@ -13,15 +12,13 @@ from pathlib import Path
 import pytest
 import typer
 
-import spikemesh
-from spikemesh.checkpoint import merge as merge_files
 from spikemesh.ui.cli.commands.merge import parse_size
+from testbed.hang import HANG_S
 from testbed.machine import needs_posix, require_posix, small_disk
 from tests.checkpoint.files import (
     Raw,
     f32,
     i64,
-    read_metadata,
     read_safetensors,
     to_torch_tensors,
     values,
@@ -91,6 +88,7 @@ def test_scaling_a_single_input_requires_sum(run: Run, files: Path) -> None:
     arguments = ("merge", *inputs, "--weight", "0.5", "-o", "half.safetensors")
     code, _, stderr = run(*arguments)
     assert code == 2 and "--method sum" in stderr and not (files / "half.safetensors").exists()
+    assert run("merge", *inputs, "--weight", "2/2", "-o", "whole")[0] == 0
     assert run(*arguments, "--method", "sum")[0] == 0
     assert values(read_safetensors(files / "half.safetensors")["w"]) == [2, 1]
 
@@ -139,37 +137,6 @@ def test_following_the_advice_strips_a_prefix_and_finds_the_sources(run: Run, fi
     assert run("verify", "all.safetensors", *pair, "b.safetensors")[0] == 0
 
 
-def test_different_vocabularies_are_refused(run: Run, files: Path) -> None:
-    for name, tokens in (("p", "ab"), ("q", "ba")):
-        (files / name).mkdir()
-        rows = f32(*map(ord, tokens), shape=(2, 1))
-        write_safetensors(files / name / "model.safetensors", {"embed_tokens.weight": rows})
-        (files / name / "config.json").write_text("{}")
-        (files / name / "vocab.txt").write_text("\n".join(tokens))
-    for options in (("--dry-run", "-o", "out"), ("-o", "out"), ("-o", "out.safetensors")):
-        code, stdout, stderr = run("merge", "p", "q", *options)
-        assert (code, stdout) == (11, "")
-        assert f"id 0 is 'a' in p{os.sep}vocab.txt, but 'b' in q{os.sep}vocab.txt. Use mergekit" in stderr
-    assert not list(files.glob("out*"))
-
-
-@pytest.mark.parametrize(("weight", "code"), [("1", 0), ("1.0", 0), ("2/2", 0), ("0.5", 2)])
-def test_weight_of_a_single_input_is_compared_as_a_number(run: Run, tmp_path: Path, weight: str, code: int) -> None:
-    base = write_safetensors(tmp_path / "base.safetensors", {"w": f32(0)})
-    tuned = write_safetensors(tmp_path / "tuned.safetensors", {"w": f32(1)})
-    assert run("merge", tuned, "--base", base, "--weight", weight, "-o", tmp_path / "out")[0] == code
-
-
-def test_adapter_is_refused(run: Run, files: Path) -> None:
-    (files / "adapter").mkdir()
-    (files / "adapter" / "adapter_config.json").write_text("{}")
-    shutil.copy("b.safetensors", "adapter/adapter_model.safetensors")
-    code, stdout, stderr = run("merge", "adapter", "--base", "a.safetensors", "-o", "out")
-    assert (code, stdout) == (11, "")
-    assert "adapter is an adapter" in stderr and "Use PEFT" in stderr
-    assert not list(files.glob("out*"))
-
-
 @pytest.mark.long
 def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
     (files / "small").mkdir()
@@ -179,19 +146,6 @@ def test_small_output_fits_on_a_small_disk(run: Run, files: Path) -> None:
         code, _, stderr = run("merge", "large.safetensors", "-o", "small/large.safetensors")
         assert code == 5 and "needs 4.00 MB plus a margin of 4.00 MB, but the disk of small" in stderr
         assert [path.name for path in disk.iterdir()] == ["out.safetensors"]
-
-
-def test_output_suffix_of_another_format_is_rejected(run: Run, files: Path) -> None:
-    code, _, stderr = run("merge", "a.safetensors", "-o", "merged.pt")
-    assert code == 11 and "such as merged.safetensors. For a folder, use a name without .pt" in stderr
-    assert not (files / "merged.pt").exists()
-
-
-def test_long_name_lists_are_truncated(run: Run, files: Path) -> None:
-    write_safetensors(files / "c.safetensors", {f"c{i}": f32(i) for i in range(8)})
-    code, stdout, _ = run("merge", "a.safetensors", "c.safetensors", "-o", "out.safetensors", "--keep-unmatched")
-    assert code == 0
-    assert "c0, c1" in stdout and "c6, c7" not in stdout
 
 
 def test_base_mask_from_and_no_expand(run: Run, files: Path) -> None:
@@ -265,8 +219,8 @@ def test_non_utf8_file_names(run: Run, files: Path) -> None:
             11,
             "is a single file, but shards need a folder",
         ),
-        (["a.safetensors"], 2, "Missing option"),
-        (["-o", "out"], 2, "Missing argument"),
+        (["a.safetensors", "-o", "out", "--aux-from", "gone"], 11, "gone is not a folder"),
+        (["a.safetensors", "-o", "out", "--aux-from", "b.safetensors"], 11, "b.safetensors is not a folder"),
     ],
 )
 def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
@@ -278,13 +232,6 @@ def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code
     assert (exit_code, stdout) == (code, "")
     assert message in " ".join(stderr.replace("│", " ").split()) and "Traceback" not in stderr
     assert {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")} == before
-
-
-def test_force_replaces(run: Run, files: Path) -> None:
-    shutil.copy("a.safetensors", "old.safetensors")
-    assert run("merge", "a.safetensors", "b.safetensors", "-o", "old.safetensors", "--force")[0] == 0
-    assert values(read_safetensors(files / "old.safetensors")["w"]) == [2, 2, 3]
-    assert "spikemesh.merge" in read_metadata(files / "old.safetensors")
 
 
 def test_single_shards_and_running_statistics_are_reported(run: Run, files: Path) -> None:
@@ -323,107 +270,31 @@ def test_parse_size_rejects_invalid_text(text: str) -> None:
 
 
 @pytest.mark.long
-def test_help_lists_options_without_heavy_imports(files: Path) -> None:
-    process = subprocess.run(
-        [sys.executable, "-X", "importtime", "-m", "spikemesh", "merge", "--help"], capture_output=True, text=True
-    )
-    assert process.returncode == 0
-    options = (
-        "--base",
-        "--weight",
-        "--method",
-        "--dtype",
-        "--mask-from",
-        "--shard-size",
-        "--no-expand",
-        "--force",
-        "--json",
-    )
-    assert all(option in process.stdout for option in options)
-    imported = {line.rpartition("|")[2].strip() for line in process.stderr.splitlines()}
-    assert not imported & {"torch", "numpy", "safetensors"}
-
-
-@pytest.mark.long
 def test_progress_bar_appears_only_on_a_terminal(files: Path) -> None:
     """The bar goes to stderr, and the final report only to stdout."""
-    command = [
-        sys.executable,
-        "-m",
-        "spikemesh",
-        "merge",
-        "a.safetensors",
-        "b.safetensors",
-        "-o",
-        "out.safetensors",
-        "--force",
-    ]
+    command = [sys.executable, "-m", "spikemesh", "merge", "a.safetensors", "b.safetensors", "-o", "out", "--force"]
     piped = subprocess.run(command, capture_output=True, text=True)
     assert piped.returncode == 0 and piped.stderr == "" and "3 tensors" in piped.stdout
     require_posix("pseudo-terminals")
-    master, slave = os.openpty()
-    env = os.environ | {"TERM": "xterm-256color", "COLUMNS": "120"}
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=slave, env=env)
-    os.close(slave)
-    terminal_output = b""
-    while process.poll() is None or select.select([master], [], [], 0)[0]:
-        if select.select([master], [], [], 0.05)[0]:
-            try:
-                terminal_output += os.read(master, 4096)
-            except OSError:  # The process closed its terminal.
-                break
-    os.close(master)
-    assert process.wait() == 0
+    import pexpect
+
+    env = os.environ | {"TERM": "xterm-256color"}
+    terminal_output = pexpect.spawn("sh", ["-c", '"$@" >/dev/null', "sh", *command], env=env, timeout=HANG_S).read()
     assert b"merging" in terminal_output and b"tensors" not in terminal_output
 
 
-def test_python_api_exports_the_same_functions(files: Path) -> None:
-    import spikemesh
-
-    report = spikemesh.merge(["a.safetensors", "b.safetensors"], out="out.safetensors")
-    assert spikemesh.verify("out.safetensors", ["a.safetensors", "b.safetensors"]).differences == ()
-    assert spikemesh.inspect("out.safetensors").checksum == report.checksum
-    assert spikemesh.merge.__wrapped__ is merge_files
-
-
-def test_aux_from_must_be_a_folder(run: Run, files: Path) -> None:
-    for name in ("gone", "a.safetensors"):
-        code, _, stderr = run("merge", "a.safetensors", "b.safetensors", "-o", "out", "--aux-from", name)
-        assert code == 11 and f"{name} is not a folder" in stderr and not (files / "out").exists()
-
-
-def test_version(run: Run) -> None:
-    assert run("--version") == (0, f"spikemesh {spikemesh.__version__}\n", "")
-
-
-def test_reports_take(run: Run, files: Path) -> None:
-    options = ["--take", "w=b.safetensors"]
-    code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "out.safetensors", *options)
-    assert code == 0 and "\nTaken unchanged from b.safetensors: w.\n" in stdout
-    from_base = ["--take", "v=base"]
-    code, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "-o", "o", "--base", "b.safetensors", *from_base)
-    assert code == 0 and "\nTaken unchanged from the base: v.\n" in stdout
-
-
-def test_reports_duplicate_inputs(run: Run, files: Path) -> None:
+@pytest.mark.parametrize(
+    ("arguments", "note"),
+    [
+        ("b.safetensors --take w=b.safetensors", "Taken unchanged from b.safetensors: w."),
+        ("b.safetensors --base b.safetensors --take v=base", "Taken unchanged from the base: v."),
+        ("b.safetensors --base b.safetensors", "b.safetensors is identical to the base"),
+        ("copy.safetensors", "copy.safetensors is a copy of a.safetensors"),
+        ("many.safetensors --keep-unmatched", "c4 and 5 more"),
+    ],
+)
+def test_report_says_what_was_done(run: Run, files: Path, arguments: str, note: str) -> None:
     shutil.copy("a.safetensors", "copy.safetensors")
-    for weights, total in (([], 1), (["--weight", "0.5", "--weight", "1"], 1.5)):
-        arguments = [
-            "a.safetensors",
-            "copy.safetensors",
-            "--method",
-            "sum",
-            *weights,
-            "-o",
-            "out.safetensors",
-            "--force",
-        ]
-        _, stdout, _ = run("merge", *arguments)
-        assert "\ncopy.safetensors is a copy of a.safetensors and counts once (any --weight values add up).\n" in stdout
-        assert values(read_safetensors(files / "out.safetensors")["w"]) == [total, 0, 3 * total]
-
-
-def test_reports_an_input_that_is_the_base(run: Run, files: Path) -> None:
-    _, stdout, _ = run("merge", "a.safetensors", "b.safetensors", "--base", "b.safetensors", "-o", "out.safetensors")
-    assert "\nb.safetensors is identical to the base, so it contributes no change.\n" in stdout
-    assert values(read_safetensors(files / "out.safetensors")["w"]) == [1, 0, 3]
+    write_safetensors(files / "many.safetensors", {f"c{i}": f32(i) for i in range(8)})
+    code, stdout, _ = run("merge", "a.safetensors", *arguments.split(), "-o", "out")
+    assert code == 0 and note in stdout

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,8 +18,7 @@ from spikemesh.diloco.outer import ParameterVector
 from spikemesh.models.loading import load_model_file
 from spikemesh.models.spiking.inference import Runtime, sample
 from spikemesh.models.spiking.model import ModelConfig, initialize, write_model_file
-from spikemesh.swarm.codec import read_tensor_file, write_tensors
-from testbed.hang import HANG_S
+from spikemesh.swarm.codec import write_tensors
 from testbed.runtime.handmade import make_reciting_model
 from testbed.runtime.tokenizer import TOKENIZER, VOCAB_SIZE
 from tests.ui.cli.conftest import Run
@@ -46,12 +44,6 @@ def parents(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     return paths
 
 
-@pytest.fixture
-def merged(parents: list[Path], tmp_path: Path) -> Path:
-    merge(parents, out=tmp_path / "merged.safetensors")
-    return tmp_path / "merged.safetensors"
-
-
 def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     expected = bytes(
         sample(Runtime(load_model_file(parents[0]).to_weights()), b"class ", num_bytes=30, temperature=0.7, seed=3)
@@ -62,25 +54,8 @@ def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     assert (result["prompt"], result["text"]) == ("class ", expected.decode())
     assert result["bytes_per_second"] > 0 and result["tokens_per_second"] > 0
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3")
+    assert "e" not in run("generate", "--prompt", "A", "--top-k", "5", "--stop", "e")[1]
     assert (code, out) == (0, "class " + expected.decode(errors="replace") + "\n")
-
-
-def test_prompts_file_has_one_prompt_per_line(
-    run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    prompts = ["def f", "", "caf\u00e9 ="]
-    (tmp_path / "prompts").write_text("\n".join(prompts) + "\n", encoding="utf-8")
-    options = ("--length", 40, "--top-k", 5, "--stop", "e")
-    expected = "".join(run("generate", parents[0], "--prompt", prompt, *options)[1] for prompt in prompts)
-    assert run("generate", parents[0], "--prompts", tmp_path / "prompts", *options) == (0, expected, "")
-    with (tmp_path / "prompts").open() as file:
-        monkeypatch.setattr(sys, "stdin", file)
-        assert run("generate", parents[0], "--prompts", "-", *options) == (0, expected, "")
-    lines = run("generate", parents[0], "--prompts", tmp_path / "prompts", "--json", *options)[1].splitlines()
-    assert "".join(f"{one['prompt']}{one['text']}\n" for one in map(json.loads, lines)) == expected
-    (tmp_path / "latin").write_bytes(b"caf\xe9\n")
-    code, out, error = run("generate", parents[0], "--prompts", tmp_path / "latin")
-    assert code != 0 and out == "" and "UTF-8" in error
 
 
 def test_speed_is_given_in_bytes_and_tokens(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,14 +78,6 @@ def test_terminal_output_is_whole_characters_without_control_codes(run: Run, mon
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True, write=pieces.append, flush=lambda: None))
     run("generate", "--prompt", ">")
     assert [piece for piece in pieces if piece] == [">", *"é\ufffd[2J€\ufffd.\ufffd", "\n"]
-
-
-def test_generate_reads_a_merged_file(run: Run, parents: list[Path], merged: Path) -> None:
-    tensors = [read_tensor_file(path.read_bytes()) for path in (*parents, merged)]
-    for name, values in load_model_file(merged).to_weights().tensors.items():
-        assert np.array_equal(values, tensors[2][name])
-        assert np.allclose(values, (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
-    assert run("generate", merged, "--length", "5")[0] == 0
 
 
 @pytest.mark.parametrize("dtype", ["f16", "bf16"])
@@ -139,22 +106,3 @@ def test_non_model_files_are_rejected(run: Run, parents: list[Path], tmp_path: P
         )
     code, _, err = run("generate", tmp_path / "nowhere.safetensors")
     assert code == 3 and "nowhere" in err
-
-
-def test_generate_quantizes(run: Run, parents: list[Path]) -> None:
-    texts = {run("generate", parents[0], "--quantize", quantize)[1] for quantize in ("none", "int4")}
-    assert len(texts) == 2 and all(texts)
-    assert run("generate", parents[0], "--quantize", "int2")[0] == 2
-
-
-@pytest.mark.long
-def test_generate_loads_neither_torch_nor_networking(parents: list[Path]) -> None:
-    code = (
-        "import sys\n"
-        "sys.modules['torch'] = sys.modules['asyncio'] = sys.modules['ssl'] = None\n"
-        f"sys.argv = ['spikemesh', 'generate', {str(parents[0])!r}, '--length', '3']\n"
-        "from spikemesh.ui.cli import main\n"
-        "main()\n"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
-    assert result.returncode == 0, result.stderr

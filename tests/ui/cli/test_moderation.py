@@ -139,9 +139,7 @@ def test_new_run_has_an_empty_log_and_one_member(tmp_path: Path, run: Run) -> No
 def test_invite_prints_a_ticket_with_a_new_open_invite(poisoned: PoisonedRun, run: Run) -> None:
     code, out, err = run("admin", "invite", poisoned.path, "carol")
     assert code == 0 and "the other nodes receive it while" in err
-    outcome = run_json(run, "admin", "invite", poisoned.path, "dave")
-    assert outcome["is_signed"] and not outcome["is_delivered"] and outcome["num_updates"] == 5
-    tickets = {"carol": out, "dave": outcome["ticket"], "erin": spikemesh.open(poisoned.path).invite("erin")}
+    tickets = {"carol": out, "erin": spikemesh.open(poisoned.path).invite("erin")}
     roster = read_records(poisoned.path).roster
     for name, ticket in tickets.items():
         decoded = decode_ticket(ticket)
@@ -180,8 +178,8 @@ def test_banning_a_key_keeps_its_work_and_the_invites_other_users(poisoned: Pois
     assert code == 0 and "revoked the invite alice" in out and f"stay members: {KEYS[LAPTOP][:10]}" in out
     assert get_roles(poisoned.path) == ["member", "banned", "member"] and poisoned.read_state()[1] == digest
     assert spikemesh.open(poisoned.path).members().revoked_invites == ("alice",)
-    outcome = run_json(run, "admin", "ban", poisoned.path, "--invite", "alice", "--yes")
-    assert outcome["excluded_keys"] == [KEYS[LAPTOP]] and get_roles(poisoned.path) == ["revoked", "banned", "member"]
+    assert f"excluded {KEYS[LAPTOP][:10]}\n" in run("admin", "ban", poisoned.path, "--invite", "alice", "--yes")[1]
+    assert get_roles(poisoned.path) == ["revoked", "banned", "member"]
 
 
 def test_banning_an_invite_can_retract_its_work(poisoned: PoisonedRun) -> None:
@@ -206,26 +204,26 @@ def test_banning_the_default_invite_keeps_the_founder_and_its_work(stopped: Pois
 
 
 def test_retraction_is_exact(poisoned: PoisonedRun, run: Run) -> None:
-    outcome = run_json(run, "admin", "retract", poisoned.path, poisoned.poison[:10], "--yes")
-    assert outcome["is_signed"] and outcome["removed_updates"] == [poisoned.poison]
-    assert outcome["loss_after_nats"] < outcome["loss_before_nats"] - 1
+    outcome = spikemesh.open(poisoned.path).retract([poisoned.poison[:10]])
+    assert outcome.is_signed and outcome.removed_updates == (poisoned.poison,)
+    assert outcome.loss_after_nats < outcome.loss_before_nats - 1
     assert get_states(poisoned.path) == ["merged", "merged", "merged", "retracted", "merged"]
-    assert spikemesh.open(poisoned.path).retract([poisoned.ids[4]]).num_updates == 3
+    assert run("admin", "retract", poisoned.path, poisoned.ids[4], "--yes")[0] == 0
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
 
 
 def test_rollback_previews_the_loss_and_restores_the_earlier_state(poisoned: PoisonedRun, run: Run) -> None:
     handle = spikemesh.open(poisoned.path)
     before = poisoned.read_state()
-    preview = run_json(run, "admin", "rollback", poisoned.path, poisoned.poison, "--dry-run", "--yes")
-    assert poisoned.read_state() == before and not preview["is_signed"] and preview["is_rollback"]
+    preview = handle.rollback(poisoned.poison, dry_run=True)
+    assert poisoned.read_state() == before and not preview.is_signed and preview.is_rollback
     code, out, _ = run("admin", "rollback", poisoned.path, poisoned.poison[:4], "--yes")
     assert code == 0 and "removes 2 updates (23 tokens of training) and keeps 3" in out
     assert out.index("evaluation loss:") < out.index("removed 2 updates")
     assert "NO OTHER MEMBER HAS IT YET" in out
     assert poisoned.read_state()[1] == poisoned.digest_before_poison
     assert get_states(poisoned.path) == ["merged"] * 3 + ["rolled back"] * 2
-    assert handle.log(3, measure=True)[0].loss_nats == pytest.approx(preview["loss_after_nats"], abs=0.01)
+    assert handle.log(3, measure=True)[0].loss_nats == pytest.approx(preview.loss_after_nats, abs=0.01)
     assert handle.rollback(poisoned.ids[0]).num_updates == 0
     assert handle.log(measure=True)[0].state == "rolled back"
 
@@ -241,22 +239,20 @@ def test_removing_updates_needs_confirmation(
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     code, out, err = run(*command)
     assert code == MODERATION_ERROR and "this removes 1 update" in out and "--yes" in err
-    assert run(*command, "--json")[:2] == (MODERATION_ERROR, "")
-    assert "nothing was changed" in run(*command, "--dry-run")[1]
     for answer in ("n\n", "\n", ""):
         type_answer(monkeypatch, answer)
         assert "Traceback" not in run(*command)[2]
     assert not read_records(tmp_path).roster.signed
     type_answer(monkeypatch, "y\n")
-    assert run_json(run, *command)["is_signed"] and read_records(tmp_path).num_visible == 0
+    assert run(*command)[0] == 0 and read_records(tmp_path).num_visible == 0
 
 
 def test_preview_omits_the_loss_without_an_evaluator(
     stopped: PoisonedRun, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
     set_options(stopped.path, {"data": str(stopped.path.parent / "gone")})
-    code, out, _ = run("admin", "rollback", stopped.path, stopped.poison, "--dry-run")
-    assert code == 0 and "removes 2 updates" in out and "bpb" not in out and "cannot measure" in caplog.text
+    code, out, _ = run("admin", "rollback", stopped.path, stopped.poison)
+    assert code != 0 and "removes 2 updates" in out and "bpb" not in out and "cannot measure" in caplog.text
     assert run("admin", "log", stopped.path, "--measure")[0] == 8
     outcome = spikemesh.open(stopped.path).rollback(stopped.poison)
     assert outcome.is_signed and outcome.loss_before_nats is outcome.loss_after_nats is None
@@ -285,9 +281,9 @@ def test_impossible_commands_change_nothing(poisoned: PoisonedRun, run: Run) -> 
         ("ban", "0123456789"): "no keys start with",
         ("ban", "alice"): "pass it as an invite (--invite)",
         ("ban", founder): "without a sealer",
-        ("sealer", founder, "--remove", "--dry-run"): "without a sealer",
+        ("sealer", founder, "--remove"): "without a sealer",
         ("sealer", founder): "already a sealer",
-        ("sealer", KEYS[BOB], "--dry-run"): "which is permanent",
+        ("sealer", KEYS[BOB]): "which is permanent",
         ("sealer", KEYS[LAPTOP], "--remove", "--yes"): "is not a sealer",
         ("sealer", "0123456789"): "all 64 digits",
         ("ban", KEYS[BOB]): "already banned",
@@ -368,9 +364,9 @@ def test_rollback_reaches_exactly_as_far_as_status_shows(tmp_path: Path, run: Ru
     assert f"undo the last {reach} updates" in output and "disk budget" in output
     for words in (("retract", ids[-reach - 1]), ("rollback", ids[-reach - 1]), ("ban", KEYS[BOB], "--retract")):
         code, _, err = run("admin", words[0], tmp_path, *words[1:], "--yes")
-        assert code == MODERATION_ERROR and "--keep-gb" in err
+        assert code == MODERATION_ERROR and "keep-gb" in err
     assert read_records(tmp_path).digest == before.records.digest
-    assert run_json(run, "admin", "rollback", tmp_path, ids[-reach], "--yes")["num_updates"] == 48 - reach
+    assert spikemesh.open(tmp_path).rollback(ids[-reach]).num_updates == 48 - reach
 
 
 # Syncing
@@ -381,9 +377,7 @@ def test_sync_seals_once(poisoned: PoisonedRun, run: Run) -> None:
     code, out, _ = run("admin", "sync", poisoned.path)
     assert code == 0 and "reached nobody; the model has 5 updates" in out and "signed;" in out
     assert not read_records(poisoned.path).tail and poisoned.read_state()[1] == digest
-    outcome = run_json(run, "admin", "sync", poisoned.path)
-    assert outcome == to_json(spikemesh.open(poisoned.path).sync())
-    assert not outcome["is_signed"]
+    assert not spikemesh.open(poisoned.path).sync().is_signed
 
 
 def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
@@ -421,9 +415,9 @@ def test_python_commands_expect_ids_and_not_log_entries(stopped: PoisonedRun) ->
 def test_a_new_key_seals_once_the_admin_has_named_it(stopped: PoisonedRun, run: Run) -> None:
     assert run("config", stopped.path, "--new-identity")[0] == 0
     key = Identity.load_or_create(stopped.path).id.hex()
-    assert not run_json(run, "admin", "sync", stopped.path)["is_signed"]
-    assert run_json(run, "admin", "sealer", stopped.path, key)["added_sealers"] == [key]
-    assert run_json(run, "admin", "sync", stopped.path)["is_signed"]
+    assert not spikemesh.open(stopped.path).sync().is_signed
+    assert key in run("admin", "sealer", stopped.path, key)[1]
+    assert spikemesh.open(stopped.path).sync().is_signed
     assert read_records(stopped.path).manifest.body.signer.hex() == key
 
 

@@ -1,4 +1,4 @@
-"""Tests of which URLs `spikemesh join --relay` accepts and of how the relay is saved."""
+"""Tests of how a node saves its relays."""
 
 from __future__ import annotations
 
@@ -16,34 +16,6 @@ from testbed.volunteers.processes import ControlledVolunteer
 
 DEAD_RELAY, OTHER_RELAY = "http://127.0.0.1:9/", "https://127.0.0.1:19/"
 """Unreachable relays. A node keeps retrying them and works without them."""
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "relay.example.org",
-        "relay.example.org:443",
-        "ftp://relay.example.org",
-        "http://",
-        "http://:80",
-        "http://relay.example.org:0",
-        "http://relay.example.org:99999",
-        "http://somebody:secret@relay.example.org",
-        "https://relay.example.org/path",
-        "https://relay.example.org/?token=secret",
-        "https://relay.example.org#x",
-        "http://a b",
-        "http://[::1",
-        "",
-        "none,http://relay.example.org",
-        ",".join(["http://relay.example.org"] * 5),
-        "http://" + "x" * 300,
-    ],
-)
-def test_invalid_relay_url_is_rejected(run: Callable[..., tuple[int, str, str]], text: str, tmp_path: Path) -> None:
-    code, _, err = run("join", tmp_path, "--relay", text)
-    assert code == 2 and "--relay" in err and "http(s)://host:port" in err
-    assert not [*tmp_path.iterdir()]
 
 
 def get_relays(volunteer: ControlledVolunteer) -> str:

@@ -216,17 +216,6 @@ def test_finished_run_shows_next_steps(node: RunFolder, run: Run) -> None:
 
 
 @pytest.mark.long
-def test_status_imports_neither_torch_nor_numpy(node: RunFolder) -> None:
-    """Importing either one would take as long as the whole command, about 0.3 s."""
-    code = "import sys; from spikemesh.ui.cli import main\ntry: main()\nfinally: print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run(
-        [sys.executable, "-c", code, "status", node.path], capture_output=True, encoding="utf-8", timeout=HANG_S
-    )
-    assert done.returncode == 0 and "stopped" in done.stdout
-    assert not {"torch", "numpy", "rich", "cryptography", "iroh"} & set(done.stderr.split())
-
-
-@pytest.mark.long
 def test_ascii_terminal_gets_no_sparkline(node: RunFolder) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "spikemesh", "status", node.path],

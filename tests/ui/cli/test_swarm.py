@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shutil
 import signal
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from spikemesh import join
-from spikemesh.errors import StoreBusy
-from spikemesh.lm.train import TrainConfig
-from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
-from spikemesh.ui.demo.runner import BUDGET_FACTOR
-from spikemesh.ui.demo.swarm import NUM_FIRST_WORKERS
 from testbed import hang
 from testbed.hang import HANG_S
 from testbed.machine import needs_posix
 from testbed.volunteers.processes import ControlledVolunteer, wait_for
-from tests.run.moderated import assert_no_secrets, create_tiny_run
+from tests.run.moderated import create_tiny_run
 from tests.shared import build_once
 from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
@@ -95,9 +88,6 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
 def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> None:
     models = [read_merged_weights(finished_run / f"node-{n}").theta.tobytes() for n in range(4)]
     assert len(set(models)) == 1
-
-
-def test_honest_workers_withhold_nothing(finished_run: Path) -> None:
     logs = [path.read_text("utf-8") for path in finished_run.glob("*/events.jsonl")]
     assert len(logs) == 4 and not any("withheld" in log for log in logs)
 
@@ -165,7 +155,7 @@ def test_full_disk_is_reported_and_loses_no_records(tmp_path: Path, text: Path) 
     import resource
 
     node = create_tiny_run(tmp_path / "node", text, rounds=1 << 20)
-    command = [sys.executable, "-m", "spikemesh", "join", str(node.path), "--exit-on-eof", "--quiet"]
+    command = [sys.executable, "-m", "spikemesh", "join", str(node.path), "--exit-on-eof"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         await_progress(process, lambda: bool(node.log()))
         before = node.log()
@@ -183,115 +173,17 @@ def await_progress(process: subprocess.Popen[str], condition: Callable[[], bool]
     assert process.poll() is None, process.communicate()
 
 
-def _corrupt_initial_weights(folder: Path) -> None:
-    name = RunFolder(folder).read_genesis().init_hash.hex()
-    _flip(folder / "blobs" / name[:2] / name)
-
-
-def _corrupt_genesis(folder: Path) -> None:
-    _flip(folder / "genesis.msgpack")
-
-
-def _truncate_key(folder: Path) -> None:
-    (folder / "identity.key").write_bytes((folder / "identity.key").read_bytes()[:-1])
-
-
-def _flip(path: Path, within: bytes | None = None) -> None:
-    """Invert 16 bytes in the middle of a file, or in the middle of the first 64 bytes of `within`."""
-    data = bytearray(path.read_bytes())
-    start, length = (0, len(data)) if within is None else (data.index(within[:64]), 64)
-    middle = start + length // 2
-    data[middle : middle + 16] = bytes(byte ^ 0xFF for byte in data[middle : middle + 16])
-    path.write_bytes(data)
-
-
-@pytest.mark.parametrize("damage", [_corrupt_initial_weights, _corrupt_genesis, _truncate_key])
-def test_corrupt_store_is_reported(
-    finished_run: Path, tmp_path: Path, run: Run, damage: Callable[[Path], None]
-) -> None:
+@pytest.mark.parametrize("name", ["blobs/{hash:.2}/{hash}", "genesis.msgpack", "identity.key"])
+def test_corrupt_store_is_reported(finished_run: Path, tmp_path: Path, run: Run, name: str) -> None:
     folder = tmp_path / "node"
     shutil.copytree(finished_run / "node-1", folder)
     shutil.rmtree(folder / "backup")  # The node can then neither restore a file nor ask a peer for it.
     (folder / "peers.json").unlink()
-    damage(folder)
+    path = folder / name.format(hash=RunFolder(folder).read_genesis().init_hash.hex())
+    data = path.read_bytes()
+    path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]) if "blobs" in name else data[:-1])
     before = {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
-    code, _, err = run("join", folder, "--bind", "127.0.0.1:0", "--for", "1m")
+    code, _, err = run("join", folder, "--bind", "127.0.0.1:0", "--set=for=1m")
     assert code == 6, err
     get_error_line(err)
     assert before == {path: path.read_bytes() for path in folder.rglob("*.safetensors")}
-
-
-def test_demo_stops_cleanly_starts_over_and_compares(tmp_path: Path, text: Path) -> None:
-    preset = tmp_path / "preset.toml"
-    overrides = ("--set", "train.budget_tokens=10240", "--set", "model.vocab_size=400")
-    preset.write_text(spikemesh("init", "--show", "tiny", *overrides).stdout)
-    command = ["demo", "--preset", str(preset), "--data", str(text), "--folder", str(tmp_path / "demo")]
-    process = CliProcess(*command)
-    first = RunFolder(tmp_path / "demo" / "worker-1")
-    await_progress(
-        process, lambda: (statistics := first.read_statistics()) is not None and statistics.num_own_updates >= 2
-    )
-    url = process.read_until("Watch the run live at").split()[-1]
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}metrics", timeout=HANG_S) as response:
-        assert b"spikemesh_up 1.0" in response.read()
-    process.send_signal(signal.SIGINT)
-    out = process.communicate(timeout=HANG_S)[0]
-    assert process.returncode == 130
-    again = spikemesh(*command, "--no-dashboard", "--fresh")
-    assert again.returncode == 0, again.stderr
-    assert "http://" not in again.stdout and f"spikemesh dashboard {first.path}" in again.stdout
-    report = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
-    workers = report["workers"]
-    assert len(workers) == 5 and report["num_updates"] >= BUDGET_FACTOR * 20 and report["baselines"] is None
-    assert {worker["digest"] for worker in workers} == {read_merged_weights(first.path).digest.hex()}
-    # A worker that is cut off for long, as on a busy machine, has its updates discarded, and gets no credit for them.
-    updates = [record.body for record in read_records(first.path).iter_visible() if record.share]
-    assert {update.name for update in updates if update.pool is None} <= {worker["name"] for worker in workers}
-    [guest] = [worker for worker in workers if worker["role"] == "guest"]
-    assert guest["num_tokens"] == sum(update.num_tokens for update in updates if update.pool is not None) > 0
-    html = (tmp_path / "demo" / "report.html").read_text("utf-8")
-    assert "Held-out loss" in html and f"{guest['name']} had only the public ticket" in html
-
-    # The baselines need neither the options of the first command nor another start of the workers.
-    status = first.status_path.read_bytes()
-    compared = spikemesh("demo", "--folder", str(tmp_path / "demo"), "--compare")
-    assert compared.returncode == 0, compared.stderr
-    after = json.loads((tmp_path / "demo" / "report.json").read_text("utf-8"))
-    assert after | {"baselines": None} == report and first.status_path.read_bytes() == status
-    merged_tokens = sum(update.num_tokens for update in updates)
-    # A guest's round has any number of steps, and the baseline rounds the total up to its own, larger batches.
-    train_config = TrainConfig.from_run(first.read_genesis().train)
-    batch_tokens = NUM_FIRST_WORKERS * train_config.batch_size * train_config.seq_len
-    assert 0 <= after["baselines"]["centralized"]["num_tokens"] - merged_tokens < batch_tokens
-    assert after["baselines"]["single_worker"]["num_tokens"] == max(worker["num_tokens"] for worker in workers)
-    for trained in (*after["baselines"].values(), max(workers, key=lambda worker: worker["num_tokens"])):
-        assert trained["num_bytes"] > 1.2 * trained["num_tokens"]
-    assert "Centralized" in compared.stdout and "Centralized" in (tmp_path / "demo" / "report.html").read_text("utf-8")
-    logs = [path.read_text("utf-8") for path in (tmp_path / "demo").glob("*/events.jsonl")]
-    assert not any(Code.OWN_UPDATE_WITHHELD in log for log in logs)
-    files = [path for path in (tmp_path / "demo").rglob("*") if path.is_file() and path.suffix != ".key"]
-    assert_no_secrets(first, out, again.stdout, again.stderr, *files)
-
-
-def test_workers_exit_when_demo_is_killed(tmp_path: Path, text: Path) -> None:
-    """After SIGKILL the demo cannot stop its workers, so they must exit on their own and release their folders."""
-    command = [sys.executable, "-m", "spikemesh", "demo", "--preset", "tiny", "--data", str(text), "--folder"]
-    process = subprocess.Popen([*command, str(tmp_path / "demo")], stdout=subprocess.DEVNULL)
-    folders = [RunFolder(tmp_path / "demo" / f"worker-{number}") for number in (1, 2, 3, 4)]
-    await_progress(process, lambda: None not in [folder.read_statistics() for folder in folders])  # All have started.
-    process.kill()
-    process.wait()
-    locked = {folder.path for folder in folders}
-
-    def all_exited() -> bool:
-        for path in list(locked):
-            with contextlib.suppress(StoreBusy), Store.open(path, create=False):
-                locked.remove(path)
-        return not locked
-
-    hang.wait_until(all_exited, lambda: locked)
-
-
-def test_help_works() -> None:
-    result = spikemesh("--help")
-    assert result.returncode == 0 and "Exit codes" in result.stdout

@@ -1,4 +1,4 @@
-"""Run each subcommand once, in a folder with spaces and non-ASCII letters. Nothing is trained."""
+"""Run each subcommand once, in a folder with spaces and non-ASCII letters."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ import pytest
 
 from spikemesh.ui.cli import SUBCOMMANDS
 from testbed.hang import HANG_S
+from tests.run.moderated import train
 from tests.support.cli_process import CliProcess
 from tests.ui.cli.conftest import Run
+
+TOKENS = ["vocab_size=400", "embedding_divisor=2"]
+PURE_LIF = ["max_event=1", "gate=false", "norm=false", "copy_length=0"]
 
 
 @pytest.mark.long
 @pytest.mark.windows_ci
-def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("overrides", [TOKENS, PURE_LIF], ids=["tokens", "lif"])
+def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path, overrides: list[str]) -> None:
     unused = {*SUBCOMMANDS} - {"join"}
 
     def run_ok(subcommand: str, *arguments: str | Path) -> str:
@@ -29,10 +34,11 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     founder = root / "founder"
     joiner = root / "joiner"
     bucket = root / "bucket"
-    loopback = ("--bind", "127.0.0.1:0")
+    loopback = ("--set", "bind=127.0.0.1:0")
 
     assert "tiny" in run_ok("plan", "--preset", "tiny")
-    run_ok("init", founder, "--preset", "tiny", "--data", text, "--bucket", bucket)
+    settings = [f"--set=model.{override}" for override in overrides]
+    run_ok("init", founder, "--preset", "tiny", "--tokens", "1024", "--data", text, "--bucket", bucket, *settings)
     ticket = run_ok("ticket", founder).strip()
     with CliProcess("join", ticket, "--folder", joiner, "--bucket", bucket, "--no-train", *loopback) as node:
         try:
@@ -47,6 +53,9 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     assert node.returncode == 0
     assert "模型" in run_ok("config", joiner)
     assert json.loads(run_ok("status", joiner, "--json"))["digest"]
+    train(founder)
+    assert "suffice to train" in run_ok("doctor", founder, *loopback)
+    assert "generated text starts here" in run_ok("generate", "--watch", founder, "--length", "3")
     run_ok("admin", "members", founder)
     run_ok("dashboard", joiner, "--report", root / "report.html")
     run_ok("init", root / "open", "--from", founder, "--public")
@@ -56,10 +65,11 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path) -> None:
     run_ok("export", founder, "-o", models[0])
     run_ok("export", joiner, "-o", models[1])
     merged = root / "merged.safetensors"
+    assert "spikemesh export" in run("merge", founder, joiner, "-o", merged)[2]
     run_ok("merge", *models, "-o", merged)
     run_ok("verify", merged, *models)
     run_ok("inspect", merged)
     run_ok("eval", merged, "--data", text / "csv.py")
     assert run_ok("generate", merged, "--prompt", "Zoë", "--length", "1").startswith("Zoë")
     run_ok("generate", merged, "--watch", "--length", "1", "-o", root / "spikes.png")
-    assert unused == {"demo"}  # See test_swarm.py.
+    assert unused == {"demo"}  # See tests/ui/demo.

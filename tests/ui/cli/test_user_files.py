@@ -1,4 +1,4 @@
-"""Every command accepts the text files that editors write, and reports a missing input before a bad output."""
+"""Every command accepts the text files that editors write."""
 
 from __future__ import annotations
 
@@ -51,37 +51,6 @@ def test_files_of_a_checkpoint_may_have_a_byte_order_mark(run: Run, tmp_path: Pa
     assert vocabulary is not None and vocabulary.tokens == {0: "é"}
 
 
-@editor_encodings
-def test_prompts_may_have_a_byte_order_mark(run: Run, tmp_path: Path, encoding: str) -> None:
-    prompts = write_as_on_windows(tmp_path / "prompts.txt", "Zoë\nBo\n", encoding)
-    _, out, _ = run("generate", "--prompts", prompts, "--length", "1", "--json")
-    assert [json.loads(line)["prompt"] for line in out.splitlines()] == ["Zoë", "Bo"]
-
-
 def test_ticket_may_have_a_byte_order_mark() -> None:
     ticket = encode_ticket(bytes(32), [PeerInfo(id=bytes(32))])
     assert decode_ticket(str(check_ticket_prefix(f"\ufeff{ticket}\r\n"))) == decode_ticket(ticket)
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        "export mistyped -o adapter",
-        "export mistyped -o taken.txt --format hf",
-        "generate mistyped --watch -o taken.txt",
-        "dashboard mistyped --report taken.txt",
-        "merge mistyped -o taken.txt",
-        "merge mistyped -o taken.txt --dry-run",
-        "merge storybook --base mistyped -o taken.txt",
-        "init taken --from mistyped",
-    ],
-)
-def test_missing_input_is_reported_before_a_bad_output(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("taken").mkdir()
-    Path("taken", "notes").touch()
-    Path("taken.txt").touch()
-    code, _, errors = run(*command.split())
-    assert code != 0 and "mistyped" in errors

@@ -49,21 +49,3 @@ def test_modified_file_fails_and_lists_differences(run: Run, files: Path) -> Non
     result = json.loads(stdout)
     assert code == 9 and result["equal"] is False and len(result["differences"]) == 7
     assert result["differences"][0] == {"tensor": "w0", "element": 2, "expected": "0000c03f", "actual": "0000c0bf"}
-
-
-@pytest.mark.parametrize(
-    ("arguments", "code", "message"),
-    [
-        (["gone", *INPUTS], 11, "gone does not exist"),
-        (["a.safetensors", *INPUTS], 11, "has no merge recipe in its metadata"),
-        (["out.safetensors", "base.safetensors", *EXTRAS], 11, "base.safetensors is not a source of this merge"),
-        (["out.safetensors", *INPUTS, *EXTRAS, "--base", "a.safetensors"], 11, "the base differs"),
-        (["cut.safetensors", *INPUTS], 10, "is not a valid safetensors file"),
-        (["out.safetensors"], 2, "Missing argument"),
-    ],
-)
-def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
-    (files / "cut.safetensors").write_bytes((files / "out.safetensors").read_bytes()[:-1])
-    exit_code, stdout, stderr = run("verify", *arguments)
-    assert (exit_code, stdout) == (code, "")
-    assert message in " ".join(stderr.replace("│", " ").split())

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
-import io
 import json
 import signal
 import subprocess
@@ -49,13 +47,6 @@ def test_paths_are_expanded_only_if_the_shell_does_not(run: Run, pattern: str) -
 def test_text_is_never_expanded(run: Run, prompt: str) -> None:
     _, out, _ = run("generate", "--prompt", prompt, "--length", "1", "--json")
     assert json.loads(out)["prompt"] == prompt
-
-
-def test_prompts_may_be_piped_from_powershell(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    data = codecs.BOM_UTF8 + "Zoë\r\nBo\r\n".encode()
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data), "cp1252"))
-    _, out, _ = run("generate", "--prompts", "-", "--length", "1", "--json")
-    assert [json.loads(line)["prompt"] for line in out.splitlines()] == ["Zoë", "Bo"]
 
 
 @pytest.mark.long
@@ -106,3 +97,15 @@ def test_killed_interpreter_has_released_its_folder(tmp_path: Path) -> None:
         kill_python(process)
     with folder_lock(tmp_path):
         pass
+
+
+@pytest.mark.parametrize("has_braille", [False, True])
+def test_a_console_without_braille_gets_ascii(run: Run, monkeypatch: pytest.MonkeyPatch, has_braille: bool) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.delenv("WT_SESSION", raising=False)
+    monkeypatch.delenv("TERM_PROGRAM", raising=False)
+    monkeypatch.setenv("TERM", "xterm" if has_braille else "linux")
+    if has_braille:
+        monkeypatch.setenv("WT_SESSION", "1")
+    code, out, _ = run("generate", "--watch", "--prompt", "Once", "--length", "0")
+    assert code == 0 and out.isascii() != has_braille

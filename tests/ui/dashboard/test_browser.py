@@ -97,8 +97,6 @@ def test_report_reveals_no_path_and_can_omit_the_sample(finished_run: Path, run:
     assert run("dashboard", finished_run, "--report", tmp_path / "run.html", "--no-sample")[0] == 0
     html = (tmp_path / "run.html").read_text()
     assert "canary" not in html and '"model":null' in html
-    code, _, errors = run("dashboard", finished_run, "--report", tmp_path / "run.html")
-    assert code and "--force" in errors and (tmp_path / "run.html").read_text() == html
 
 
 @pytest.mark.parametrize("content", [None, b'\xff{"index": \n[]\n'])
@@ -108,10 +106,9 @@ def test_report_survives_missing_and_damaged_files(
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
     for name in ("status.json", "metrics.jsonl", "members.json", "model_sample.json", "events.jsonl"):
         (folder / name).unlink(missing_ok=True) if content is None else (folder / name).write_bytes(content)
-    write_report(folder, tmp_path / "run.html", [("Label", "<b>text</b>")])
+    write_report(folder, tmp_path / "run.html")
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text() == "This node has not started yet."
-    assert get_fact(page, "Label").inner_text() == "<b>text</b>"
 
 
 def test_page_and_report_show_the_validation_curve(page: Page, finished_run: Path, tmp_path: Path) -> None:

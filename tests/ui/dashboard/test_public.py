@@ -100,5 +100,5 @@ def test_command_asks_only_for_what_the_dataset_needs() -> None:
     assert list_guest_options(RunDataset(), permissive) == ["--data", "YOUR_TEXT"]
     assert list_guest_options(RunDataset(source=STANDARD_LIBRARY), permissive) == []
     assert list_guest_options(hub, NodeConfig()) == list_guest_options(web, NodeConfig()) == []
-    assert list_guest_options(hub, permissive) == ["--hub-token-for", "a/b"]
+    assert list_guest_options(hub, permissive) == ["--set", "hub-token-for=a/b"]
     assert list_guest_options(web, permissive) == ["--allow-private-addresses"]

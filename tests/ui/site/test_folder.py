@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import json
 import shutil
 import sys
 from pathlib import Path
@@ -49,8 +48,9 @@ def folder(home: Path, text: Path, run: Run) -> RunFolder:
     Path("private.txt").write_text("The canary sings. " * 2000)
     data = ["--data", shutil.copytree(text, home / "text"), "--eval-data", "private.txt"]
     site = ["--wheels", home / "release", "--package", write_model_wheel(home), "--organizer", "Lovelace"]
-    code, out, err = run("init", "open", "--public", "--preset", "tiny", *data, *site)
+    code, out, err = run("init", "open", "--public", "--preset", "tiny", *data)
     assert code == 0 and str(home / SITE) in out and "MUST BRING TEXT" in out, err
+    assert run("site", "open", *site)[0] == 0
     set_options(home / "open", LOOPBACK)
     return RunFolder(home / "open")
 
@@ -94,12 +94,10 @@ def test_site_is_complete_after_init_and_holds_no_secret(folder: RunFolder, run:
 
 def test_decisions_rewrite_the_site_and_ask_for_an_upload(folder: RunFolder, run: Run) -> None:
     steer = ("admin", "steer", "open", "--yes", "--tokens")
-    assert "upload it again" not in run(*steer, "123456789", "--dry-run")[1]
     assert "upload it again" in run(*steer, "123456789")[1] and b"123456789" in PAGE.read_bytes()
 
     sealer = Identity.generate().id
-    _, out, err = run("admin", "sealer", "open", sealer.hex(), "--yes", "--json")
-    assert json.loads(out) and "upload it again" in err
+    assert "upload it again" in run("admin", "sealer", "open", sealer.hex(), "--yes")[1]
     assert sealer in [peer.id for peer in decode_ticket((SITE / "ticket.txt").read_text()).peers]
 
     shutil.rmtree(SITE / "install")
@@ -111,9 +109,9 @@ def test_later_commands_keep_the_installer_without_its_sources(folder: RunFolder
     installer = read_files(SITE / "install")
     shutil.rmtree("release")
     next(home.glob("*.whl")).unlink()
-    assert run("site", "open", "--purpose", "Limericks", "--site", "moved")[0] == 0
+    assert run("site", "open", "--purpose", "Limericks")[0] == 0
     assert run("init", "next", "--from", "open")[0] == 0
-    for site in (Path("moved"), Path("next-site")):
+    for site in (SITE, Path("next-site")):
         assert read_files(site / "install") == installer
         assert all(word in read_unpacked(site) for word in (b"Lovelace", b"Limericks", b"mine:Mine"))
 
@@ -142,29 +140,28 @@ def test_hugging_face_model_gets_its_library(folder: RunFolder, monkeypatch: pyt
     assert b'"extras":["hf"]' in read_unpacked(SITE)
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ("--organizer Ada", "only with --public"),
-        ("--public --site .", "secret keys"),
-        ("--public --site open/site", "secret keys"),
-        ("--public --site config", "secret keys"),
-        ("--public --site release", "other files"),
-        ("--public --wheels http://example.org", "expected https://"),
-        ("--public --wheels missing", "has no release.txt"),
-        ("--public --package release", "needs a release"),
-        ("--public --wheels release --package release", "not a package"),
-        ("--public --wheels release --preset missing", "missing"),
-        ("--public --contact javascript:alert(1)", "email address"),
-        ("--public --source-url https://ada:secret@example.org", "no password"),
-        ("--public --purpose a\u202eb", "printable"),
-    ],
-)
-def test_unusable_options_write_nothing(home: Path, run: Run, options: str, message: str) -> None:
+def test_unusable_options_write_nothing(home: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    create_tiny_run(home / "open", text, public=True)
+    Path("used-site/notes").mkdir(parents=True)
+    monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(shutil.copytree("config/keys", home / "keys-site/keys")))
+    cases = {
+        "init keys --public": "secret keys",
+        "init keys-site/keys/run --public": "secret keys",
+        "init used --public": "other files",
+        "init new --public --preset missing": "missing",
+        "site open --wheels http://example.org": "expected https://",
+        "site open --wheels missing": "has no release.txt",
+        "site open --package release": "needs a release",
+        "site open --wheels release --package release": "not a package",
+        "site open --contact javascript:alert(1)": "email address",
+        "site open --source-url https://ada:secret@example.org": "no password",
+        "site open --purpose a\u202eb": "printable",
+    }
     paths = set(home.rglob("*"))
-    code, _, err = run("init", "open", *options.split())
-    assert code and message in err
-    assert set(home.rglob("*")) == paths
+    for command, message in cases.items():
+        code, _, err = run(*command.split())
+        assert code and message in err, command
+        assert set(home.rglob("*")) == paths
 
 
 def test_only_the_organizer_of_a_public_run_gets_a_site_and_only_on_request(home: Path, text: Path, run: Run) -> None:

@@ -185,7 +185,7 @@ class RoundManager:
             return Notice.warning(
                 Code.PAUSED_BUDGET_FULL,
                 "training is paused because this node's disk budget is full of updates that no sealer has sealed yet",
-                hint="Wait until a sealer is back, or raise the budget (--keep-gb).",
+                hint="Wait until a sealer is back, or raise the budget (--set keep-gb=N).",
             )
         return reason
 

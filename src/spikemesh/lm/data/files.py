@@ -285,7 +285,7 @@ class DatasetFiles:
                 except Forbidden as error:
                     hint = (
                         "Get access on the dataset's page, and log in with `hf auth login`. If you trust the run's "
-                        f"admin with this dataset, allow the use of your token (--hub-token-for {repo})."
+                        f"admin with this dataset, allow the use of your token (--set hub-token-for={repo})."
                     )
                     raise Forbidden(f"the dataset {repo} needs a login: {error.problem}.", hint=hint) from error
 

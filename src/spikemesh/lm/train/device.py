@@ -131,7 +131,7 @@ def plan_training(
     raise InsufficientMemory(
         f"this model has {describe_size(family)}. Training it on one sequence of {train_config.seq_len} tokens at "
         f"a time needs about {needs}.",
-        hint=f"{hint} You can also try anyway (--micro-batch 1).",
+        hint=f"{hint} You can also try anyway (--set micro-batch=1).",
     )
 
 
@@ -274,7 +274,7 @@ def select_precision(name: str, device: str, family: Family) -> str:
         return "bf16" if _has_native_bf16(device) else "fp16"
     if name == "bf16" and device == "cuda" and not _has_native_bf16(device):
         raise SpikemeshError(
-            f"the {torch.cuda.get_device_name()} does not support bf16.", hint="Use fp16 (--precision fp16)."
+            f"the {torch.cuda.get_device_name()} does not support bf16.", hint="Use fp16 (--set precision=fp16)."
         )
     return name
 

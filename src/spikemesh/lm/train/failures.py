@@ -40,7 +40,7 @@ class LossScale:
         self._non_finite_steps += 1
         if self._non_finite_steps == MAX_NON_FINITE_STEPS:
             if self._is_fp16:
-                hint = "Train in full precision (--precision fp32)."
+                hint = "Train in full precision (--set precision=fp32)."
             else:
                 hint = "Start a run with a lower learning rate."
             raise NonFiniteGradient(

@@ -65,7 +65,7 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
             return
         hint = "Upgrade torch and the GPU's driver, or train on the CPU (--device cpu)."
         if self.precision != "fp32":
-            hint = f"Try full precision (--precision fp32). {hint}"
+            hint = f"Try full precision (--set precision=fp32). {hint}"
         raise SpikemeshError(
             f"a test step on {device} in {self.precision} disagrees with the CPU in fp32, so training there could harm "
             f"the run's model. With torch {torch.__version__}, the {self.worst_tensor} is off by {self.error:.0%}, and "

@@ -41,7 +41,7 @@ class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What a command did or, in a preview, would do. The commands print the same fields with `--json`.
+    """What a command did or, in a preview, would do.
 
     Attributes:
         is_signed: Whether a decision or a manifest was signed. It is False for a preview.

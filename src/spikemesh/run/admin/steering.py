@@ -20,7 +20,7 @@ from spikemesh.swarm.store import get_blob_path
 
 
 class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """A run's progress and current settings. `spikemesh admin steer FOLDER --json` prints the same fields.
+    """A run's progress and current settings.
 
     A run that is trained with `attach` has no settings, so they are None.
 

@@ -1,7 +1,7 @@
 """A node's saved options, stored as `config.toml` in its folder.
 
-Each field of `NodeConfig` corresponds to the `spikemesh join` flag of the same name. A value stays in effect until it
-is changed or reset. Options that have their default value appear in the file as comments.
+`spikemesh config --set` and `spikemesh join --set` change any field of `NodeConfig`, and `join` has flags for the
+common ones. A value stays in effect until it is changed or reset. Default values appear in the file as comments.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, get_args
 from urllib.parse import quote, unquote_to_bytes
@@ -23,6 +23,7 @@ from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
     check_relay,
+    check_seed,
     normalize_bucket_url,
     normalize_bucket_urls,
     parse_duration,
@@ -74,7 +75,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
     device: Annotated[str, Meta(description="auto, cpu, cuda, cuda:N or mps")] = "auto"
     precision: Annotated[str, Meta(description="auto, fp32, bf16 or fp16", pattern="^(auto|fp32|bf16|fp16)$")] = "auto"
-    micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0 uses as many as fit", ge=0)] = 0
+    micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0: as many as fit", ge=0, le=1 << 16)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     only_idle: Annotated[bool, Meta(description="true: train only while the machine is otherwise idle")] = False
     pause_on_battery: Annotated[bool | None, Meta(description="default: true, except in the Python API")] = None
@@ -86,7 +87,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
     relay: Annotated[str, Meta(description="public (the default), none, or URLs separated by commas")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
-    link: Annotated[str, Meta(description="a sealer's DOWN/UP speeds in Mbit/s, which limit its guests")] = ""
+    link: Annotated[str, Meta(description="a sealer's Mbit/s; default: 100/20, more without relays")] = ""
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
@@ -150,6 +151,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
 
 _FIELDS = {info.encode_name: info for info in msgspec.structs.fields(NodeConfig)}
 _DEFAULTS: dict[str, Any] = msgspec.to_builtins(NodeConfig())
+DESCRIPTIONS: dict[str, str] = {name: get_args(info.type)[1].description for name, info in _FIELDS.items()}
 
 
 def get_changed_options(config: NodeConfig) -> dict[str, object]:
@@ -190,6 +192,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "data": _check_dataset,
     "eval-data": _check_dataset,
     "hub-token-for": _check_repo_id,
+    "seed": check_seed,
     "device": _check_device,
     "hours": parse_hours,
     "for": parse_duration,
@@ -222,6 +225,31 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
             raise ValueError(f"{entry}: {error}") from error
     return dict(options)
+
+
+def parse_options(assignments: Iterable[str]) -> dict[str, Any]:
+    """Convert texts such as `keep-gb=1` to valid options for `with_options`. Paths become absolute.
+
+    Raises:
+        ValueError: If an option is unknown or its value is invalid.
+    """
+    options: dict[str, Any] = {}
+    for assignment in assignments:
+        name, _, text = assignment.partition("=")
+        if name not in _FIELDS or not text:
+            raise ValueError(f"expected NAME=VALUE, where NAME is one of {', '.join(_FIELDS)}")
+        if name in ("data", "eval-data"):
+            options[name] = encode_dataset(text)
+        elif name == "tensorboard":
+            options[name] = encode_path(Path(text))
+        elif name == "bucket":
+            options[name] = (*options.get(name, ()), normalize_bucket_url(text))
+        else:
+            try:
+                options[name] = msgspec.convert(text, _FIELDS[name].type, strict=False)
+            except msgspec.ValidationError as error:
+                raise ValueError(f"{name} = {text!r:.80}: {error}") from error
+    return _validate_options(options)
 
 
 def encode_path(path: Path) -> str:
@@ -259,8 +287,7 @@ def to_toml(config: NodeConfig) -> str:
     for name, value in msgspec.to_builtins(config).items():
         entry = f"{name} =" if value is None else tomli_w.dumps({name: value}).rstrip()
         prefix = "# " if value == _DEFAULTS[name] else ""
-        description = get_args(_FIELDS[name].type)[1].description
-        lines.append(f"{prefix + entry:<28}  # {description}\n")
+        lines.append(f"{prefix + entry:<28}  # {DESCRIPTIONS[name]}\n")
     return "".join(lines)
 
 

@@ -29,8 +29,6 @@ MAX_RELAYS = 4
 MAX_RELAY_CHARS = 200
 """A ticket has room for this many relays, with this many characters in all."""
 
-"""A sanity limit, far above the size of any swarm."""
-
 MAX_SEED = (1 << 64) - 1
 
 SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}

@@ -59,13 +59,11 @@ class About(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `spikemesh site`. The page may show `about`, but must not reveal a path."""
+    """The options of `spikemesh site`."""
 
     about: About = About()
     has_sample: bool = True
     """Whether the page shows text that the model has generated."""
-    path: str = ""
-    """The site's folder, from `encode_path`. By default, it lies beside the node's folder."""
     systems: tuple[str, ...] = ()
     """What the site's installer has wheels for: Windows-AMD64, Linux-x86_64, Linux-aarch64 or Darwin-arm64."""
 

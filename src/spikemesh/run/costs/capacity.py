@@ -112,7 +112,7 @@ class Footprint:
         return replace(self, topk_fraction=compute_pool_fraction(num_sealers))
 
     def get_budget_bytes(self, keep_gb: float) -> int:
-        """Return the total size of the updates that a node with the option `--keep-gb` stores."""
+        """Return the total size of the updates that a node with the option `keep-gb` stores."""
         return max(round(keep_gb * 1e9), MIN_BUDGET_DELTAS * max_delta_bytes(self.num_parameters))
 
     def estimate_snapshot_bytes(self, num_updates: float = math.inf) -> int:

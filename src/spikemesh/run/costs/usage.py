@@ -171,6 +171,6 @@ def describe_usage(folder: Path, roster: Roster, config: NodeConfig, training: T
         f"  traffic  about {format_bytes(costs.first_bytes)} for the model,",
         *(f"           {line}" for line in traffic),
         f"the admin's changes can raise disk and traffic to {CONSENT_RATIO:g} times that. Beyond it, the node asks you",
-        "to use less, see --keep-gb and --restore-gb (disk), --micro-batch (memory) and --max-mbit (upload)",
+        "to use less, see keep-gb, restore-gb, micro-batch and max-mbit in `spikemesh config --help`",
     ]
     return Notice.info(Code.USAGE_ESTIMATED, lines, **costs._asdict())

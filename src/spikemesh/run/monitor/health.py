@@ -180,7 +180,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield Notice.error(
             Code.DISK_NEARLY_FULL,
             f"the disk is nearly full, with {format_bytes(stats.free_bytes)} left",
-            hint="Free some space, or lower the disk budget (--keep-gb).",
+            hint="Free some space, or lower the disk budget (--set keep-gb=N).",
             free_bytes=stats.free_bytes,
         )
     if stats.role in ("banned", "revoked"):
@@ -231,7 +231,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield Notice.warning(
             Code.BUDGET_NEARLY_FULL,
             "the disk budget is almost used up by updates that are not sealed yet",
-            hint="Ask a sealer to start their node, or restart this node with a higher `--keep-gb`.",
+            hint="Ask a sealer to start their node, or restart this node with a larger disk budget (--set keep-gb=N).",
         )
     if stats.unreachable_relay:
         relays = stats.unreachable_relay
@@ -271,7 +271,7 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
         code,
         f"{problem}. {outlook}",
         hint=f"Ask a sealer to start their node, ask the admin to name another sealer with {ADD_SEALER}, or raise the "
-        "budget (--keep-gb).",
+        "budget (--set keep-gb=N).",
         silent_s=sealing.silent_s,
         due_s=sealing.due_s,
         budget_left_fraction=free_fraction,

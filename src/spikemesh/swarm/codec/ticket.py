@@ -158,7 +158,7 @@ def decode_ticket(text: str) -> Ticket:
         return Ticket(fields.run_id, peers, fields.buckets, fields.invite, fields.relays, fields.is_public)
     except InvalidData as error:
         problem = f"the ticket is intact, but from an incompatible version of spikemesh: {error}"
-        raise TicketError(problem, hint=advise_upgrade()) from error
+        raise TicketError(problem, hint=advise_upgrade(may_be_earlier=True)) from error
 
 
 def _encode_base32(data: bytes) -> str:

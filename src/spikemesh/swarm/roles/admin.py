@@ -129,5 +129,5 @@ def make_beyond_archive_error() -> ModerationError:
     return ModerationError(
         "this node no longer has the deltas of all updates that would have to be subtracted, so nothing was changed.",
         hint="Roll back to one of the restore points, which you can list with `spikemesh status FOLDER`, or raise "
-        "the node's disk budget to reach further in the future (--keep-gb).",
+        "the node's disk budget to reach further in the future (`join --set keep-gb=N`).",
     )

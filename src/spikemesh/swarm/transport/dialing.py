@@ -117,7 +117,7 @@ class Dialer:
 
         if any(NO_COMMON_PROTOCOL in repr(error) for error in errors):
             problem = f"peer {peer} uses an incompatible version of the spikemesh protocol."
-            raise OtherProtocol(problem, hint=advise_upgrade()) from errors[0]
+            raise OtherProtocol(problem, hint=advise_upgrade(may_be_earlier=True)) from errors[0]
         if any(isinstance(error, TimeoutError) for error in errors):
             raise PeerUnreachable(f"peer {peer} did not accept a connection within {self.timeout_s:g} s") from errors[0]
         raise PeerUnreachable(f"cannot connect to peer {peer}. Check its ID and address.") from errors[0]

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import os
-from enum import StrEnum
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import typer
 
-from spikemesh.errors import CheckpointError, require_extras
+from spikemesh.errors import require_extras
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.run.config import parsing
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.utils.files.os_errors import check_writable
 
 
 def check_threads(num_threads: int | None) -> int | None:
@@ -24,6 +22,16 @@ def check_threads(num_threads: int | None) -> int | None:
             f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {num_threads}"
         )
     return num_threads
+
+
+def parse_node_options(assignments: list[str] | None) -> dict[str, Any]:
+    """Validate the values of a `--set` that changes a node's options."""
+    from spikemesh.run.config.node_config import parse_options  # It is slow to import, and `status` does without.
+
+    with usage_errors("--set"):
+        options = parse_options(assignments or ())
+    check_threads(options.get("threads"))
+    return options
 
 
 DATA_FORMATS_HELP = (
@@ -52,7 +60,6 @@ MODEL_HELP = (
 MODEL_ARGUMENT: Any = typer.Argument(metavar="MODEL", help=MODEL_HELP)
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
-PREVIEW_OPTION = typer.Option("--dry-run", help="Show what would happen, and change nothing.")
 OUTDATED_OPTION = typer.Option(
     "--force", help="Continue although this node lacks the result of a command that you gave on another machine."
 )
@@ -62,57 +69,21 @@ EVAL_DATA_HELP = (
 )
 
 
-class Quantization(StrEnum):
-    """The choices of `--quantize`."""
-
-    NONE = "none"
-    INT8 = "int8"
-    INT4 = "int4"
-
-    @property
-    def weight_format(self) -> Literal["float", "int8", "int4"]:
-        """The runtime's name for this choice."""
-        if self is Quantization.INT8:
-            return "int8"
-        if self is Quantization.INT4:
-            return "int4"
-        return "float"
-
-
-QUANTIZE_OPTION = typer.Option(help="Quantize the weights to 8 or 4 bits for inference, with one scale per neuron.")
-
-FORCE_OPTION = typer.Option("--force", help="Overwrite the output file if it exists.")
-
-
-def require_new_file(out: Path, *, force: bool) -> None:
-    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
-    if out.is_dir() or (out.exists() and not force):
-        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
-    check_writable(out)
-
-
 DASHBOARD_BIND_HELP = (
     "Address of the dashboard. Default: 127.0.0.1 with the first free port from 8470. Any other IP address needs a "
     "secret token in the environment variable SPIKEMESH_DASHBOARD_TOKEN."
 )
 
 
-def check_dashboard_options(bind: str | None) -> str | None:
-    """Check the dashboard's optional packages, address and token without listening. Return the token."""
+def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
+    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
     require_extras("dashboard", what="the dashboard")
+    from spikemesh.ui.dashboard import serve_dashboard
     from spikemesh.ui.dashboard.server import check_access
 
     token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
     with usage_errors():
         check_access(bind, token)
-    return token
-
-
-def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
-    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
-    token = check_dashboard_options(bind)
-    from spikemesh.ui.dashboard import serve_dashboard
-
     url = context.with_resource(serve_dashboard(folder, bind, token))
     return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
 
@@ -144,21 +115,6 @@ SET_OPTION = typer.Option(
     "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."
 )
 
-
-Precision = Literal["auto", "fp32", "bf16", "fp16"]
-
-DEVICE_HELP = (
-    "Device to train on: `cpu`, `cuda` (an NVIDIA GPU), `cuda:N` (one of several) or `mps` (an Apple GPU). `auto` uses "
-    "an NVIDIA GPU, or an Apple GPU that is faster than the CPU, except for small models such as `tiny` and `nano`."
-)
-PRECISION_HELP = (
-    "Number format of the matrix products. Weights always stay in fp32. `auto` uses bf16 if the hardware has it, fp16 "
-    "on other GPUs such as the T4, and fp32 otherwise."
-)
-MICRO_BATCH_HELP = (
-    "Sequences per forward pass. A smaller value needs less memory and does not change the batch size, because "
-    "gradients are accumulated. 0 uses as many as fit."
-)
 
 BUCKET_HELP = (
     "Shared storage (a bucket) through which nodes can also exchange weight updates. Give a path on a shared disk, or "

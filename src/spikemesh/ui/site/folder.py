@@ -19,7 +19,6 @@ from msgspec.structs import asdict, replace
 from spikemesh import __version__
 from spikemesh.errors import SpikemeshError, StoreCorrupt
 from spikemesh.notices import Code, Notice
-from spikemesh.run.config.node_config import decode_path, encode_path
 from spikemesh.run.config.site_config import About, SiteConfig, read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import get_admin_key_folder, get_public_ticket
@@ -53,7 +52,6 @@ class SiteRequest:
 
     about: Mapping[str, str | None] = field(default_factory=dict)
     has_sample: bool | None = None
-    path: Path | None = None
     wheels: str | None = None
     packages: Sequence[Path] = ()
 
@@ -67,9 +65,7 @@ class Draft:
     packages: Packages
 
 
-def get_site_path(folder: RunFolder, config: SiteConfig) -> Path:
-    if config.path:
-        return decode_path(config.path)
+def get_site_path(folder: RunFolder) -> Path:
     node_path = folder.path.resolve()
     return node_path.parent / f"{node_path.name}-site"
 
@@ -81,7 +77,7 @@ def prepare_site(
 
     Args:
         report: Receives a line about where the release comes from, or why it cannot be had.
-        earlier: The node of the run that this one continues. It passes on its site, but not its path or model URL.
+        earlier: The node of the run that this one continues. It passes on its site, but not its model URL.
 
     Raises:
         ValueError: If an option is invalid.
@@ -89,13 +85,13 @@ def prepare_site(
     """
     saved_in = earlier or folder
     saved = read_site_config(saved_in.path)
-    old_path = None if saved is None else get_site_path(saved_in, saved)
+    old_path = None if saved is None else get_site_path(saved_in)
     config = saved or SiteConfig()
     if earlier is not None:
         config = config.for_next_run()
     config = _apply_request(config, request)
 
-    path = get_site_path(folder, config)
+    path = get_site_path(folder)
     _check_apart_from_keys(path, folder)
     if path != old_path:
         _check_has_no_other_files(path)
@@ -124,8 +120,6 @@ def _apply_request(config: SiteConfig, request: SiteRequest) -> SiteConfig:
     config = replace(config, about=About(**asdict(config.about) | changes))
     if request.has_sample is not None:
         config = replace(config, has_sample=request.has_sample)
-    if request.path is not None:
-        config = replace(config, path=encode_path(request.path.resolve()))
     return config
 
 
@@ -134,7 +128,7 @@ def _check_apart_from_keys(path: Path, folder: RunFolder) -> None:
     for secret in (folder.path.resolve(), get_admin_key_folder().resolve()):
         if site.is_relative_to(secret) or secret.is_relative_to(site):
             problem = f"{secret} holds secret keys, so it must neither contain the site nor lie in it."
-            raise SpikemeshError(problem, hint="Choose another folder (--site).")
+            raise SpikemeshError(problem, hint="Choose another folder for the node.")
 
 
 def _check_has_no_other_files(path: Path) -> None:
@@ -144,7 +138,7 @@ def _check_has_no_other_files(path: Path) -> None:
     allowed = {".git", PAGE, TICKET_NAME, INSTALLER} if TICKET_NAME in names else {".git"}
     if others := names - allowed:
         problem = f"{path} has other files, such as {min(others)}, which would be uploaded or replaced."
-        raise SpikemeshError(problem, hint="Choose a new or empty folder (--site).")
+        raise SpikemeshError(problem, hint="Move them, or choose another folder for the node.")
 
 
 def _find_default_origin(old_site: Path | None) -> Origin | None:
@@ -169,7 +163,7 @@ def _read_saved_packages(folder: RunFolder) -> Packages:
 def create_site(folder: RunFolder, draft: Draft) -> Path:
     """Save the options in the node's folder, write the whole site, and return its path."""
     config = draft.config
-    path = get_site_path(folder, config)
+    path = get_site_path(folder)
     if draft.release is not None:
         config = replace(config, systems=tuple(draft.release.index.builds))
     elif not has_installer(path):
@@ -198,7 +192,7 @@ def refresh_site(folder: RunFolder, *, is_running: bool) -> Path | None:
     config = read_site_config(folder.path)
     if config is None:
         return None
-    path = get_site_path(folder, config)
+    path = get_site_path(folder)
     # An upload of only a new page would delete the installer from the host.
     if not path.is_dir() or (config.systems and not has_installer(path)):
         hint = f"Write it again with `spikemesh site {quote_path(folder.path)}`."

@@ -1,4 +1,4 @@
-"""`spikemesh config`: show or reset a node's saved options, replace its signing key, or release its pins.
+"""`spikemesh config`: show or change a node's saved options, replace its signing key, or release its pins.
 
 A *restore point* is an older merged model that the node keeps in a file, until newer ones replace it. A *pin* is a
 restore point that is exempt from this rotation, because it has the model from before a change that the node could not
@@ -7,18 +7,19 @@ recompute.
 
 from __future__ import annotations
 
+import inspect
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from spikemesh.errors import StoreError, require_extras
-from spikemesh.run.config.node_config import FILE_NAME, to_toml
+from spikemesh.run.config.node_config import DESCRIPTIONS, FILE_NAME, to_toml
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore import points
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.options import NODE_ARGUMENT
+from spikemesh.ui.cli.options import NODE_ARGUMENT, parse_node_options
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.units import quote_path
@@ -27,11 +28,14 @@ from spikemesh.utils.units import quote_path
 def config(
     context: typer.Context,
     folder: Annotated[Path | None, NODE_ARGUMENT] = None,
+    assignments: Annotated[
+        list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Change an option. Can be repeated.")
+    ] = None,
     unset: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Reset an option of `join`, such as relay, to its default. To remove just one of several buckets, "
+            help="Reset an option, such as relay, to its default. To remove just one of several buckets, "
             "pass bucket=URL. Can be repeated.",
         ),
     ] = None,
@@ -53,47 +57,52 @@ def config(
         ),
     ] = False,
 ) -> None:
-    """Show or reset a node's saved options, replace its key, or release its pins.
+    """Show or change a node's saved options, replace its key, or release its pins.
 
-    `spikemesh join` saves its options in the node's folder and reuses them on later starts. To change an option, pass
-    it to `spikemesh join` again.
+    The options apply from the node's next start. If you have no node yet, pass --set to `spikemesh join`.
 
     \b
     Examples:
       spikemesh config my-run
-      spikemesh config my-run --unset relay
+      spikemesh config my-run --set keep-gb=1 --unset hours
       spikemesh config my-run --new-identity
     """
     folder = folder or find_default_folder()
     if new_identity:
-        refuse_options(context, ["unset", "release_pins"], "cannot be combined with --new-identity")
+        refuse_options(context, ["assignments", "unset", "release_pins"], "cannot be combined with --new-identity")
         _replace_key(folder)
         return
     run = RunFolder.open_existing(folder)
     if release_pins:
-        refuse_options(context, ["unset"], "cannot be combined with --release-pins")
+        refuse_options(context, ["assignments", "unset"], "cannot be combined with --release-pins")
         _release_pins(folder)
         return
-    if unset:
-        with usage_errors("--unset"):
-            _reset_options(run, unset)
+    if unset or assignments:
+        with usage_errors():
+            _change_options(run, unset or [], parse_node_options(assignments))
     node_config = run.read_config()
     for line in to_toml(node_config).splitlines():
         print(escape_name(line))
-    if unset and run.is_running:
+    if (unset or assignments) and run.is_running:
         print("# The node is running. The change takes effect at its next start.")
 
 
-def _reset_options(run: RunFolder, names: list[str]) -> None:
-    """Reset options in `config.toml`. This repairs the file if all of its invalid options are among them."""
+# The help ends with all options. The \b stops Click from rewrapping their lines.
+config.__doc__ = f"{inspect.getdoc(config)}\n\n\b\nNames for --set and --unset:" + "".join(
+    f"\n  {name:<16}  {description}" for name, description in DESCRIPTIONS.items()
+)
+
+
+def _change_options(run: RunFolder, names: list[str], values: dict[str, object]) -> None:
+    """Reset `names`, and then apply `values`. This repairs `config.toml` if that covers all of its invalid options."""
     try:
         node_config = run.read_config()
     except StoreError:
-        node_config = run.read_config(lambda name: name not in names)
+        node_config = run.read_config(lambda name: name not in names and name not in values)
         names = [name for name in names if "=" in name]  # Only `bucket=URL` remains to be done.
     for name in names:
         node_config = node_config.without_option(name)
-    write_file_atomic(run.path / FILE_NAME, to_toml(node_config).encode())
+    write_file_atomic(run.path / FILE_NAME, to_toml(node_config.with_options(values)).encode())
 
 
 def _release_pins(folder: Path) -> None:

@@ -15,8 +15,6 @@ from spikemesh.ui.cli.options import (
     DATA_FORMATS_HELP,
     JSON_OPTION,
     MODEL_ARGUMENT,
-    QUANTIZE_OPTION,
-    Quantization,
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
@@ -33,7 +31,6 @@ def eval(
         typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP} Default: the run's validation set."),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
-    quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Measure a model's loss on a dataset.
@@ -47,15 +44,12 @@ def eval(
     Examples:
       spikemesh eval my-run
       spikemesh eval my-run --data test.txt
-      spikemesh eval model.safetensors --data test.parquet --column content --quantize int4 --json
+      spikemesh eval model.safetensors --data test.parquet --column content --json
     """
     from spikemesh.models.evaluation import evaluate
 
-    weights = quantize.weight_format
     with show_progress() as progress:
-        result = evaluate(
-            source, data, column=column, quantize=None if weights == "float" else weights, progress=progress
-        )
+        result = evaluate(source, data, column=column, progress=progress)
     if as_json:
         skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
         print_json(msgspec.structs.replace(result, skipped=skipped))

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from spikemesh.errors import CheckpointError
 from spikemesh.models.loading import ARCHITECTURE, SavedModel, find_source_run
-from spikemesh.ui.cli.options import COLUMN_HELP, FORCE_OPTION, MODEL_ARGUMENT, Quantization, require_new_file
+from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT
 from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.files.os_errors import check_can_make_folder
+from spikemesh.utils.files.os_errors import check_can_make_folder, check_writable
 from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
@@ -38,8 +39,9 @@ def export(
         ),
     ] = "safetensors",
     quantize: Annotated[
-        Quantization, typer.Option(help="Store the weights in 8 or 4 bits, with one scale per neuron, not in float32.")
-    ] = Quantization.NONE,
+        Literal["none", "int8", "int4"],
+        typer.Option(help="Store the weights in 8 or 4 bits, with one scale per neuron, not in float32."),
+    ] = "none",
     dense: Annotated[
         bool,
         typer.Option(
@@ -55,7 +57,7 @@ def export(
         ),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
-    force: Annotated[bool, FORCE_OPTION] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the output if it exists.")] = False,
 ) -> None:
     """Export a model as safetensors, or for Hugging Face transformers.
 
@@ -68,7 +70,7 @@ def export(
       spikemesh export my-run -o model-int8.safetensors --quantize int8
       spikemesh export my-run -o my-model --format hf --data test.txt
     """
-    if quantize is not Quantization.NONE and (dense or file_format != "safetensors"):
+    if quantize != "none" and (dense or file_format != "safetensors"):
         raise typer.BadParameter("dense files and Hugging Face folders are always float32", param_hint="--quantize")
     if dense and file_format != "safetensors":
         raise typer.BadParameter("applies only to --format safetensors", param_hint="--dense")
@@ -78,7 +80,7 @@ def export(
 
     folder = find_source_run(source)
     if folder is not None and not has_family(folder.read_genesis()):
-        if file_format != "safetensors" or quantize is not Quantization.NONE:
+        if file_format != "safetensors" or quantize != "none":
             raise typer.BadParameter(
                 f"{source} is trained with `spikemesh.attach`, so it can be exported only as float32 safetensors. "
                 "Omit --format and --quantize"
@@ -86,7 +88,7 @@ def export(
         return _export_attached(folder, source, out, force=force)
     family_name = ARCHITECTURE if folder is None else folder.read_genesis().architecture
     if family_name != ARCHITECTURE:
-        if dense or quantize is not Quantization.NONE or data is not None:
+        if dense or quantize != "none" or data is not None:
             raise typer.BadParameter("--quantize, --dense and --data apply only to the built-in spiking model")
         if file_format == "hf" and family_name != "transformers":
             raise typer.BadParameter("transformers has no code for this run's model. Omit --format")
@@ -94,7 +96,7 @@ def export(
     if file_format == "hf":
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
-    require_new_file(out, force=force)
+    _require_new_file(out, force=force)
     from spikemesh.models.spiking.model import write_model_file
 
     with show_progress() as progress:
@@ -103,9 +105,11 @@ def export(
         weights = model.read_runtime_weights("a model file")
         size = format_model_size(weights.config.layout.num_weights, weights.config.layout.num_parameters)
         progress.begin(f"writing {out.name}", 0)
-        write_model_file(out, weights if dense else weights.quantize(quantize.weight_format), dense=dense)
+        if not dense:
+            weights = weights.quantize("float" if quantize == "none" else quantize)
+        write_model_file(out, weights, dense=dense)
     contents = "dense matrices" if dense else "the trainable parameters"
-    number_format = "float32" if quantize is Quantization.NONE else quantize.value
+    number_format = "float32" if quantize == "none" else quantize
     print(f"{out}: {contents} in {number_format}.")
     print(f"{size}, {format_bytes(out.stat().st_size)}")
     if folder is not None:
@@ -140,6 +144,13 @@ def _print_updates(source: Path, num_updates: int) -> None:
     print(f"the model has {format_count(num_updates, 'update')}{note}")
 
 
+def _require_new_file(out: Path, *, force: bool) -> None:
+    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
+    if out.is_dir() or (out.exists() and not force):
+        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
+    check_writable(out)
+
+
 def _check_suffix(out: Path) -> None:
     """Require the suffix .safetensors, because other tools choose their loader by it."""
     if out.suffix.lower() != ".safetensors":
@@ -156,14 +167,14 @@ def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool)
         if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
         if out.exists():
-            require_new_file(out / ADAPTER_WEIGHTS, force=force)
+            _require_new_file(out / ADAPTER_WEIGHTS, force=force)
         check_can_make_folder(out)
         merged = read_merged_weights(source)
         notes = export_adapter(folder, merged, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
         _check_suffix(out)
-        require_new_file(out, force=force)
+        _require_new_file(out, force=force)
         merged = read_merged_weights(source)
         notes = export_state_dict(folder, merged, out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")

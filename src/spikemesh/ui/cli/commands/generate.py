@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import contextlib
-import io
 import shutil
 import sys
 import time
@@ -15,19 +13,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from spikemesh.errors import DataError, require_extras
+from spikemesh.errors import require_extras
 from spikemesh.models.generation import DEFAULT_TEMPERATURE, TextGenerator, encode_prompt, load_generator
 from spikemesh.models.loading import SavedModel, find_source_run
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.options import MODEL_HELP, QUANTIZE_OPTION, Quantization, require_new_file
+from spikemesh.ui.cli.options import MODEL_HELP
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import format_compact, sanitize_text
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.files.os_errors import check_writable
 from spikemesh.utils.system.terminal import has_small_font
 
 if TYPE_CHECKING:
@@ -61,16 +58,6 @@ def generate(
         str | None,
         typer.Option(help=f'Text to continue. Default: "{SHIPPED_PROMPT}" for the shipped model, or else none.'),
     ] = None,
-    prompts: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            exists=True,
-            dir_okay=False,
-            allow_dash=True,
-            help="Read one prompt per line from this file instead of --prompt. Use - for standard input.",
-        ),
-    ] = None,
     length: Annotated[
         int | None,
         typer.Option(
@@ -94,14 +81,12 @@ def generate(
     seed: Annotated[
         int, typer.Option(min=0, max=MAX_SEED, help="Sampling seed. The same seed gives the same text.")
     ] = 0,
-    quantize: Annotated[Quantization, QUANTIZE_OPTION] = Quantization.NONE,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per prompt.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the text and its speed as JSON.")] = False,
     watch: Annotated[bool, _watch_option("--watch", help="Show the spikes that each token causes.")] = False,
     out: Annotated[
         Path | None,
         _watch_option("--out", "-o", help="Save an .svg or .png instead of printing."),
     ] = None,
-    force: Annotated[bool, _watch_option("--force", help="Overwrite the image if it exists.")] = False,
 ) -> None:
     """Generate text with a trained model, or watch its spikes.
 
@@ -116,22 +101,18 @@ def generate(
     Examples:
       spikemesh generate --prompt "Once upon a time"
       spikemesh generate my-run --prompt "import " --length 400
-      spikemesh generate model.safetensors --quantize int4
+      spikemesh generate model.safetensors --temperature 0
       spikemesh generate my-run --watch -o spikes.svg
     """
     if watch:
-        refuse_options(context, ["prompts", "stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
-        if out is None:
-            refuse_options(context, ["force"], "applies only with --out/-o")
-        else:
+        refuse_options(context, ["stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
+        if out is not None:
             find_source_run(source)
             _check_image_suffix(out)
-            require_new_file(out, force=force)
+            check_writable(out)
             require_extras("plot", what="saving an image")
         num_bytes = DEFAULT_WATCH_LENGTH if length is None else length
-        trace = _record_spikes(
-            source, encode_prompt(prompt, source), num_bytes, quantize, temperature=temperature, seed=seed
-        )
+        trace = _record_spikes(source, encode_prompt(prompt, source), num_bytes, temperature=temperature, seed=seed)
         if out is None:
             _print_spikes(trace)
         else:
@@ -141,23 +122,21 @@ def generate(
             print(f"{out}: {len(trace.tokens)} tokens, from a model with {len(trace.spikes)} layers of neurons.")
         return
 
-    refuse_options(context, ["out", "force"], "applies only with --watch")
+    refuse_options(context, ["out"], "applies only with --watch")
     if length == 0:
         context.fail("--length 0 applies only with --watch.")
-    generator = load_generator(SavedModel(source), quantize.weight_format)
-    stops = [text.encode() for text in stop or ()]
-    all_prompts = [encode_prompt(prompt, source)] if prompts is None else _read_lines(prompts)
-    for prompt_bytes in all_prompts:
-        completion = generator.sample(
-            prompt_bytes,
-            num_bytes=length or DEFAULT_LENGTH,
-            stop=stops,
-            temperature=temperature,
-            top_k=top_k,
-            top_p=top_p,
-            seed=seed,
-        )
-        _print_completion(generator, prompt_bytes, completion, as_json=as_json)
+    generator = load_generator(SavedModel(source))
+    prompt_bytes = encode_prompt(prompt, source)
+    completion = generator.sample(
+        prompt_bytes,
+        num_bytes=length or DEFAULT_LENGTH,
+        stop=[text.encode() for text in stop or ()],
+        temperature=temperature,
+        top_k=top_k,
+        top_p=top_p,
+        seed=seed,
+    )
+    _print_completion(generator, prompt_bytes, completion, as_json=as_json)
 
 
 def _print_completion(generator: TextGenerator, prompt: bytes, completion: Iterator[int], *, as_json: bool) -> None:
@@ -183,25 +162,15 @@ def _print_completion(generator: TextGenerator, prompt: bytes, completion: Itera
         print(f"\n{speed}", file=sys.stderr)
 
 
-def _record_spikes(
-    source: Path, prompt: bytes, num_bytes: int, quantize: Quantization, *, temperature: float, seed: int
-) -> SpikeTrace:
+def _record_spikes(source: Path, prompt: bytes, num_bytes: int, *, temperature: float, seed: int) -> SpikeTrace:
     from spikemesh.models.spiking.inference.watch import check_length, watch
     from spikemesh.ui.display.progress import show_progress
 
     with usage_errors():
         check_length(prompt, num_bytes)
-    weights = SavedModel(source).read_runtime_weights("--watch", quantize.weight_format)
+    weights = SavedModel(source).read_runtime_weights("--watch")
     with show_progress() as progress, usage_errors():
-        return watch(
-            weights,
-            prompt,
-            num_bytes=num_bytes,
-            temperature=temperature,
-            seed=seed,
-            weight_format=quantize.weight_format,
-            progress=progress,
-        )
+        return watch(weights, prompt, num_bytes=num_bytes, temperature=temperature, seed=seed, progress=progress)
 
 
 def _print_spikes(trace: SpikeTrace) -> None:
@@ -212,21 +181,6 @@ def _print_spikes(trace: SpikeTrace) -> None:
     print(sanitize_text(trace.text.decode(errors="replace")), end="\n\n")
     for line in render_raster(trace, shutil.get_terminal_size().columns, plain=plain):
         print(line)
-
-
-def _read_lines(path: Path) -> Iterator[bytes]:
-    """Yield lines as they arrive, so that a caller can wait for one completion before sending the next prompt."""
-    with os_errors("reading", path), contextlib.ExitStack() as stack:
-        file = sys.stdin.buffer if path == Path("-") else stack.enter_context(path.open("rb"))
-        # Only a regular file can be read whole, which converting it from an editor's encoding needs.
-        lines = io.BytesIO(to_utf8(file.read())) if path.is_file() else file
-        for number, line in enumerate(lines, 1):
-            try:
-                line.decode()
-            except UnicodeDecodeError as error:
-                raise DataError(f"line {number} of {path} is not valid UTF-8.", hint="Save it as UTF-8.") from error
-            # PowerShell may start a pipe with a byte order mark.
-            yield line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
 
 
 def _stream_text(prompt: bytes, completion: Iterator[int]) -> int:

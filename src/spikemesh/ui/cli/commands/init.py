@@ -13,11 +13,10 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
-from spikemesh.run.config.node_config import PERMISSION_OPTIONS, get_changed_options
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli import site_options
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.commands.site import print_gaps
 from spikemesh.ui.cli.options import (
     ACCEPT_DATA_OPTION,
     BUCKET_HELP,
@@ -33,7 +32,7 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_name, format_model_size
+from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_line
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import format_tokens, quote_path
 
@@ -115,14 +114,6 @@ def init(
         ),
     ] = None,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
-    organizer: Annotated[str | None, site_options.ORGANIZER_OPTION] = None,
-    purpose: Annotated[str | None, site_options.PURPOSE_OPTION] = None,
-    contact: Annotated[str | None, site_options.CONTACT_OPTION] = None,
-    license: Annotated[str | None, site_options.LICENSE_OPTION] = None,
-    source_url: Annotated[str | None, site_options.SOURCE_URL_OPTION] = None,
-    site_path: Annotated[Path | None, site_options.SITE_OPTION] = None,
-    wheels: Annotated[str | None, site_options.WHEELS_OPTION] = None,
-    package: Annotated[list[Path] | None, site_options.PACKAGE_OPTION] = None,
 ) -> None:
     """Create a new training run.
 
@@ -137,6 +128,7 @@ def init(
     path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
 
     A public run also gets a site: one folder with its page and its installer, which you upload to any static host.
+    Use `spikemesh site` to say on that page who you are.
 
     \b
     Examples:
@@ -194,21 +186,11 @@ def init(
     run = RunFolder(folder)
     earlier = None if source is None else RunFolder(get_run_folder(source))
     was_public = earlier is not None and earlier.has_genesis and earlier.read_genesis().is_public
-    about = {
-        "organizer": organizer,
-        "purpose": purpose,
-        "contact": contact,
-        "license": license,
-        "source_url": source_url,
-    }
     draft = None
     if public or (public is None and was_public):
         run.require_new()
-        site_request = SiteRequest(about=about, path=site_path, wheels=wheels, packages=package or ())
         with usage_errors():
-            draft = prepare_site(run, site_request, site_options.print_line, earlier if was_public else None)
-    else:
-        refuse_options(context, [*about, "site_path", "wheels", "package"], "applies only with --public")
+            draft = prepare_site(run, SiteRequest(), print_line, earlier if was_public else None)
     with show_progress() as progress, usage_errors():
         inherited = create_requested_run(
             run,
@@ -229,7 +211,7 @@ def init(
         _print_private_steps(run, request)
     else:
         path = create_site(run, draft)
-        site_options.print_gaps(run, draft, path)
+        print_gaps(run, draft, path)
         _print_public_steps(run, path)
 
 
@@ -282,19 +264,19 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
         command = f"spikemesh admin steer {quote_path(run.path)} --data hf:OWNER/NAME"
         print(f"the run shares no dataset, so EACH VOLUNTEER MUST BRING TEXT. To share one: {command}")
     elif options := list_guest_options(dataset, saved):
-        site_options.print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
+        print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
     if saved.eval_data:
-        site_options.print_line(f"your node will screen guests' updates on {saved.eval_data}")
+        print_line(f"your node will screen guests' updates on {saved.eval_data}")
     data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"
     print("guests can spend a small budget within minutes. To see how long it lasts: spikemesh plan --public --help")
     print("\nNext:")
     print(f"  1. Start your node, and leave it running: spikemesh join {quote_path(run.path)}{data_option}")
-    site_options.print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
+    print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
     print("  3. Post its link. To train on this computer too: spikemesh join LINK")
 
 
 def _print_private_steps(run: RunFolder, request: RunRequest) -> None:
-    from spikemesh.lm.dataset import STANDARD_LIBRARY, read_run_dataset
+    from spikemesh.lm.dataset import STANDARD_LIBRARY, list_guest_options, read_run_dataset
     from spikemesh.lm.registry import BUILT_IN, has_family
 
     genesis = run.read_genesis()
@@ -310,10 +292,7 @@ def _print_private_steps(run: RunFolder, request: RunRequest) -> None:
     if dataset.source == STANDARD_LIBRARY:
         print(NO_DATA_NOTE)
     elif dataset.source is not None:
-        command = "spikemesh join TICKET"
-        for option, value in get_changed_options(saved).items():
-            if option in PERMISSION_OPTIONS:
-                command += f" --{option}" if value is True else f" --{option} {value}"
+        command = " ".join(["spikemesh join TICKET", *list_guest_options(dataset, saved)])
         print(escape_name(f"workers will stream {dataset.name}, and join with: {command}"))
     else:
         print("the run does not share a dataset, so each worker brings its own (--data)")

@@ -20,11 +20,9 @@ import typer
 from spikemesh.errors import require_extras
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
-from spikemesh.run.config.node_config import MAX_KEEP_GB, NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
-    ACCEPT_DATA_OPTION,
     COLUMN_HELP,
     FAMILY_OPTION,
     JSON_OPTION,
@@ -83,13 +81,8 @@ def plan(
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
-    accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     data_gb: Annotated[
-        float | None, _number_option(help="Size of a remote dataset's files in GB, to plan without --data.")
-    ] = None,
-    compression: Annotated[
-        float | None,
-        _number_option(min=0.001, max=1000, help="Bytes of text per byte of the files of --data-gb. Default: 1."),
+        float | None, _number_option(help="Size of a remote dataset's text in GB, to plan without --data.")
     ] = None,
     tokens_per_s: Annotated[
         float | None,
@@ -97,20 +90,6 @@ def plan(
             help="A worker's speed in tokens/s, as `spikemesh doctor --bench` prints it. Default: a rule of thumb."
         ),
     ] = None,
-    bytes_per_token: Annotated[
-        float | None,
-        _number_option(
-            min=1, max=32, help="Mean size of a token in your text. Default: that of English prose, such as 4 for `1b`."
-        ),
-    ] = None,
-    keep_gb: Annotated[
-        float,
-        _number_option(min=0, max=MAX_KEEP_GB, help="Each node's disk budget for updates, as in `spikemesh join`."),
-    ] = NodeConfig().keep_gb,
-    restore_gb: Annotated[
-        float,
-        _number_option(min=0, max=MAX_KEEP_GB, help="Each node's disk budget for restore points, as in `join`."),
-    ] = NodeConfig().restore_gb,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Estimate a run's model size, memory, disk, traffic, rounds and duration.
@@ -140,11 +119,9 @@ def plan(
     if not public:
         refuse_options(context, ["sealers", "link"], "applies only to a public run (--public)")
     if data:
-        refuse_options(context, ["data_gb", "compression"], "has no effect with --data, which is measured")
+        refuse_options(context, ["data_gb"], "has no effect with --data, which is measured")
     else:
-        refuse_options(context, ["column", "accept_data"], "applies only with --data")
-    if data_gb is None:
-        refuse_options(context, ["compression"], "applies only with --data-gb")
+        refuse_options(context, ["column"], "applies only with --data")
 
     is_spiking = model in (None, SpikingFamily.name)
     if is_spiking:
@@ -164,15 +141,15 @@ def plan(
 
     dataset = None
     if data_gb is not None:
-        dataset = estimate_plain_dataset(round(data_gb * 1e9), compression or 1.0)
+        dataset = estimate_plain_dataset(round(data_gb * 1e9))
     elif data:
         corpus = _sample_dataset(data, column, configs)
         dataset = estimate_dataset(corpus.listing, corpus.num_dataset_bytes)
         notices = review_dataset(
             corpus,
             num_tokens=configs.train.budget_tokens,
-            bytes_per_token=bytes_per_token or estimate_bytes_per_token(configs.family.vocab_size),
-            accept=accept_data,
+            bytes_per_token=estimate_bytes_per_token(configs.family.vocab_size),
+            accept=True,  # A plan changes nothing, so a warning is enough.
         )
         print(*notices, sep="\n", end="\n\n", file=sys.stderr if as_json else sys.stdout)
 
@@ -181,9 +158,6 @@ def plan(
         mbit=mbit,
         dataset=dataset,
         tokens_per_s=tokens_per_s,
-        bytes_per_token=bytes_per_token,
-        keep_gb=keep_gb,
-        restore_gb=restore_gb,
         is_public=public,
         num_sealers=sealers or 1,
         link=sealer_link,
@@ -349,7 +323,7 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "time to join", format_duration(timing.join_s) if math.isfinite(timing.join_s) else "never catches up"
     away = format_duration(timing.sealers_away_s)
     budget_gb = plan.budget_bytes / 1e9
-    yield "sealers may be away", f"{away} (more if every node's --keep-gb is above {budget_gb:.3g})"
+    yield "sealers may be away", f"{away} (more if every node's keep-gb is above {budget_gb:.3g})"
 
 
 def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:

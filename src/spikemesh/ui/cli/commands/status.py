@@ -143,7 +143,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield from _build_validation_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
     if is_running and stats.exit_in_s is not None:
-        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (set by `join --for`)"
+        yield "exits", f"in {format_duration(stats.exit_in_s - age_s)} (the option `for`)"
 
 
 def _describe_progress(stats: NodeStatistics, *, is_running: bool) -> str:
@@ -240,7 +240,7 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
     free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
     total = format_bytes(stats.budget_bytes)
-    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (`join --keep-gb`)"
+    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (the option `keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
         is_all = stats.num_reversible >= stats.num_updates

@@ -10,7 +10,6 @@ manifest whose sum does not match the updates that it lists.
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -21,7 +20,7 @@ from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.run.admin.outcome import GuestWork, Outcome
 from spikemesh.run.config.site_config import read_site_config
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
+from spikemesh.ui.cli.render.text import escape_name, format_names, print_line
 from spikemesh.utils.system.terminal import is_terminal
 from spikemesh.utils.units import (
     ID_DIGITS,
@@ -42,15 +41,13 @@ def format_time_since(time_s: float) -> str:
     return f"{format_duration(max(0.0, time.time() - time_s))} ago"
 
 
-def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool) -> bool:
+def confirm_preview(preview: Outcome, *, yes: bool) -> bool:
     """Show a preview and return whether to sign. A new sealer or setting without a risk is signed at once."""
-    if _is_harmless(preview) and not dry_run:
+    if _is_harmless(preview):
         return True
-    will_ask = not dry_run and not yes
-    if not (dry_run and as_json):
-        print("\n".join(_describe_preview(preview)), file=sys.stderr if as_json else sys.stdout, flush=True)
-    if not will_ask:
-        return not dry_run
+    print("\n".join(_describe_preview(preview)), flush=True)
+    if yes:
+        return True
     if not is_terminal(0):
         raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
     try:
@@ -59,21 +56,18 @@ def confirm_preview(preview: Outcome, *, dry_run: bool, yes: bool, as_json: bool
         raise KeyboardInterrupt from None
 
 
-def print_outcome(outcome: Outcome, folder: Path, *, as_json: bool) -> None:
+def print_outcome(outcome: Outcome, folder: Path) -> None:
     """Print the result of a command that has a preview. Each of these changes what a public run's site shows."""
-    if as_json:
-        print_json(outcome)
-    elif not outcome.is_signed:
+    if not outcome.is_signed:
         print("nothing was changed")
-    else:
-        for line in _describe_result(outcome, folder):
-            print(escape_name(line))
-        print(escape_name(describe_delivery(outcome, folder)))
-    if outcome.is_signed:
-        _refresh_site(folder, as_json=as_json)
+        return
+    for line in _describe_result(outcome, folder):
+        print_line(line)
+    print_line(describe_delivery(outcome, folder))
+    _refresh_site(folder)
 
 
-def _refresh_site(folder: Path, *, as_json: bool) -> None:
+def _refresh_site(folder: Path) -> None:
     """Rewrite the node's site, if it has one. The decision is signed already, so a failure here is only reported."""
     try:
         if read_site_config(folder) is None:
@@ -82,7 +76,7 @@ def _refresh_site(folder: Path, *, as_json: bool) -> None:
 
         run = RunFolder(folder)
         path = refresh_site(run, is_running=run.is_running)
-        typer.echo(escape_name(f"the site has changed, so upload it again: {path}"), err=as_json)
+        print_line(f"the site has changed, so upload it again: {path}")
     except SpikemeshError as error:
         typer.echo(escape_name(f"could not rewrite the site: {error}"), err=True)
 
@@ -158,7 +152,7 @@ def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
         yield f"  {guest.key[:ID_DIGITS]} {escape_name(guest.name)}: {work}"
     if others := guests[MAX_LISTED_GUESTS:]:
         num_tokens = sum(guest.num_tokens for guest in others)
-        yield f"  and {len(others)} more with {num_tokens:,} tokens, whom --dry-run --json lists"
+        yield f"  and {len(others)} more with {num_tokens:,} tokens"
 
 
 def _describe_changes(outcome: Outcome, verb: str) -> Iterator[str]:

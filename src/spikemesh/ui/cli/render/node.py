@@ -55,7 +55,7 @@ class StatusLine:
 
 
 @contextlib.contextmanager
-def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: bool) -> Iterator[Listener]:
+def print_events(folder: RunFolder, *, json_lines: bool) -> Iterator[Listener]:
     """Yield a listener that prints the events of the node in `folder`.
 
     By default, debug events are not printed. On a terminal, progress appears as a live status line. In a file or
@@ -63,14 +63,12 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
 
     Args:
         folder: The folder from which the status line reads the node's statistics.
-        json_lines: Print every event as a line of JSON. This takes precedence over the other options.
-        verbose: Print debug events too.
-        quiet: Print nothing.
+        json_lines: Print every event as a line of JSON.
     """
 
     def filter_events(show: Listener) -> Listener:
         def listen(event: Notice) -> None:
-            if verbose or event.level != "debug":
+            if event.level != "debug":
                 show(event)
 
         return listen
@@ -87,8 +85,6 @@ def print_events(folder: RunFolder, *, json_lines: bool, verbose: bool, quiet: b
     try:
         if json_lines:
             yield print_line
-        elif quiet:
-            yield lambda event: None
         elif enable_escapes(sys.stdout):
             with _print_with_status_line(folder, output) as show:
                 yield filter_events(show)

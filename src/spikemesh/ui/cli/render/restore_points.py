@@ -57,7 +57,7 @@ def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple
     """Yield the `(label, line)` rows about restore points, newest first."""
     if not entries:
         yield "restore points", "none yet. A node that has updates saves the first after it has"
-        yield "", "run for a minute, unless `join --restore-gb` is 0"
+        yield "", "run for a minute, unless its option `restore-gb` is 0"
     for index, entry in enumerate(reversed(entries)):
         yield "restore points" if index == 0 else "", entry.path
         contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")

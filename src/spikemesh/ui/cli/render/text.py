@@ -23,6 +23,10 @@ def escape_name(name: str | Path) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in shorten_cache_paths(str(name)))
 
 
+def print_line(text: str) -> None:
+    print(escape_name(text), flush=True)
+
+
 def escape_lines(text: str) -> str:
     """Escape like `escape_name`, but keep the line breaks."""
     return "\n".join(map(escape_name, text.split("\n")))

@@ -151,9 +151,9 @@ function showCommands() {
   const notes = Object.entries({
     "--data": "Replace YOUR_TEXT with a file or folder. The model can repeat that text, so use nothing private.",
     "--allow-private-addresses": "--allow-private-addresses lets the run read servers in your own network.",
-    "--hub-token-for": "The dataset needs a login, so the command uses your Hugging Face token for it.",
+    "hub-token-for": "The dataset needs a login, so the command uses your Hugging Face token for it.",
   });
-  setText("options-note", notes.flatMap(([flag, note]) => (options.includes(flag) ? [note] : [])).join(" "));
+  setText("options-note", notes.flatMap(([flag, note]) => (options.join().includes(flag) ? [note] : [])).join(" "));
   for (const button of document.querySelectorAll(".command button")) {
     button.onclick = () => {
       getSelection().selectAllChildren(button.previousElementSibling);

@@ -33,7 +33,6 @@ from spikemesh.ui.cli.options import (
     FOLDER_ARGUMENT,
     JSON_OPTION,
     OUTDATED_OPTION,
-    PREVIEW_OPTION,
     YES_OPTION,
 )
 from spikemesh.ui.cli.render.moderation import (
@@ -54,9 +53,9 @@ admin = typer.Typer(
 )
 
 
-def _open_run(folder: Path, *, dry_run: bool, yes: bool, as_json: bool) -> Run:
+def _open_run(folder: Path, *, yes: bool) -> Run:
     """Return a run that shows a preview before it signs a decision, and asks for confirmation if necessary."""
-    confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
+    confirm = partial(confirm_preview, yes=yes)
     return Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
 
 
@@ -64,7 +63,6 @@ def _open_run(folder: Path, *, dry_run: bool, yes: bool, as_json: bool) -> Run:
 def invite(
     folder: Annotated[Path, FOLDER_ARGUMENT],
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the invite, such as that of its recipient.")],
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Create a ticket for one person, which you can revoke later.
 
@@ -81,9 +79,6 @@ def invite(
     from spikemesh.run.admin import commands
 
     outcome = commands.invite(run, LANGUAGE_MODEL, name)
-    if as_json:
-        print_json(outcome)
-        return
     print(outcome.ticket)
     typer.echo(describe_delivery(outcome, folder), err=True)
 
@@ -112,9 +107,7 @@ def sealer(
         ),
     ] = None,
     force: Annotated[bool, OUTDATED_OPTION] = False,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Let a member's node seal updates and pool those of guests, or end that.
 
@@ -130,9 +123,9 @@ def sealer(
     """
     if not remove and (restore is not None or force):
         raise typer.BadParameter("--restore and --force apply only with --remove.")
-    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    run = _open_run(folder, yes=yes)
     outcome = run.remove_sealer(key, restore=restore, force=force) if remove else run.add_sealer(key)
-    print_outcome(outcome, folder, as_json=as_json)
+    print_outcome(outcome, folder)
 
 
 @admin.command(cls=Subcommand)
@@ -303,9 +296,7 @@ def ban(
     ] = None,
     retract: Annotated[bool, typer.Option("--retract", help="Also remove all earlier updates of these keys.")] = False,
     force: Annotated[bool, OUTDATED_OPTION] = False,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Stop a worker from contributing. Its earlier updates stay.
 
@@ -326,9 +317,9 @@ def ban(
     """
     if (key is None) == (invite is None):
         raise typer.BadParameter("expected either a KEY or --invite NAME. `spikemesh admin members` lists both.")
-    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    run = _open_run(folder, yes=yes)
     outcome = run.ban(key, invite=invite, retract=retract, force=force)
-    print_outcome(outcome, folder, as_json=as_json)
+    print_outcome(outcome, folder)
 
 
 @admin.command(cls=Subcommand)
@@ -338,9 +329,7 @@ def retract(
         list[str], typer.Argument(metavar="UPDATE...", help="The first digits of each ID from `spikemesh admin log`.")
     ],
     force: Annotated[bool, OUTDATED_OPTION] = False,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Remove updates from the model, exactly.
 
@@ -352,9 +341,9 @@ def retract(
     Example:
       spikemesh admin retract my-run 9b1de4a07c
     """
-    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    run = _open_run(folder, yes=yes)
     outcome = run.retract(updates, force=force)
-    print_outcome(outcome, folder, as_json=as_json)
+    print_outcome(outcome, folder)
 
 
 @admin.command(cls=Subcommand)
@@ -372,9 +361,7 @@ def rollback(
         str | None, typer.Option(metavar="N", help="Instead of UPDATE, return to this point of the validation curve.")
     ] = None,
     force: Annotated[bool, OUTDATED_OPTION] = False,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Return the run to its state before an update, or to a restore point.
 
@@ -387,19 +374,16 @@ def rollback(
     Examples:
       spikemesh admin rollback my-run 9b1de4a07c
       spikemesh admin rollback my-run my-run/restore-points/0007-20260314T090000Z.zip
-      spikemesh admin rollback my-run from-alice.zip --dry-run
+      spikemesh admin rollback my-run from-alice.zip
     """
-    run = _open_run(folder, dry_run=dry_run, yes=yes, as_json=as_json)
+    run = _open_run(folder, yes=yes)
     with usage_errors():
         outcome = run.rollback(update, to_tokens=to_tokens, force=force)
-    print_outcome(outcome, folder, as_json=as_json)
+    print_outcome(outcome, folder)
 
 
 @admin.command(cls=Subcommand)
-def sync(
-    folder: Annotated[Path, FOLDER_ARGUMENT],
-    as_json: Annotated[bool, JSON_OPTION] = False,
-) -> None:
+def sync(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
     """Exchange updates with peers and buckets once, and exit.
 
     On a sealer, this also seals all updates, which frees the workers' disk budgets. If your run uses only a
@@ -413,15 +397,12 @@ def sync(
 
     run = RunFolder.open_existing(folder)
     outcome = commands.sync(run, LANGUAGE_MODEL)
-    if as_json:
-        print_json(outcome)
-    else:
-        reached = f"{outcome.num_reached} of this node's peers and buckets" if outcome.num_reached else "nobody"
-        print(f"reached {reached}; the model has {format_count(outcome.num_updates, 'update')}")
-        if outcome.is_behind:
-            print("this node has not caught up yet. Run this command again to continue")
-        if outcome.is_signed:
-            print(describe_delivery(outcome, folder))
+    reached = f"{outcome.num_reached} of this node's peers and buckets" if outcome.num_reached else "nobody"
+    print(f"reached {reached}; the model has {format_count(outcome.num_updates, 'update')}")
+    if outcome.is_behind:
+        print("this node has not caught up yet. Run this command again to continue")
+    if outcome.is_signed:
+        print(describe_delivery(outcome, folder))
     if not outcome.num_reached and (run.read_peers() or run.read_config().bucket):
         raise PeerUnreachable(
             f"none of this node's peers and buckets responded. `spikemesh doctor {quote_path(folder)}` can show why."

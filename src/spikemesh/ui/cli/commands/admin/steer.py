@@ -17,12 +17,9 @@ from spikemesh.ui.cli.options import (
     ACCEPT_DATA_OPTION,
     COLUMN_HELP,
     FOLDER_ARGUMENT,
-    JSON_OPTION,
-    PREVIEW_OPTION,
     YES_OPTION,
 )
 from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
-from spikemesh.ui.cli.render.text import print_json
 from spikemesh.utils.files.hub import join_locations
 from spikemesh.utils.units import format_duration, format_token_progress, format_tokens
 
@@ -41,9 +38,7 @@ def steer(
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
-    dry_run: Annotated[bool, PREVIEW_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
-    as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Show or change the budget, learning rate, rounds or dataset.
 
@@ -63,11 +58,11 @@ def steer(
         raise typer.BadParameter("a column applies only to a new dataset (--data)", param_hint="--column")
     if accept_data and not data:
         raise typer.BadParameter("it applies only to a new dataset (--data)", param_hint="--accept-data")
-    confirm = partial(confirm_preview, dry_run=dry_run, yes=yes, as_json=as_json)
+    confirm = partial(confirm_preview, yes=yes)
     run = Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
     location = join_locations(data) if data else None
     if all(value is None for value in (tokens, lr, round_s, round_steps, location)):
-        _print_settings(run.settings(), as_json=as_json)
+        _print_settings(run.settings())
         return
     with usage_errors():
         outcome = run.steer(
@@ -79,13 +74,10 @@ def steer(
             column=column,
             accept_data=accept_data,
         )
-    print_outcome(outcome, folder, as_json=as_json)
+    print_outcome(outcome, folder)
 
 
-def _print_settings(settings: RunSettings, *, as_json: bool) -> None:
-    if as_json:
-        print_json(settings)
-        return
+def _print_settings(settings: RunSettings) -> None:
     print(f"progress         {format_token_progress(settings.num_tokens, settings.budget_tokens)}")
     if settings.budget_tokens is None:
         print("this run has no budget or other settings, because each worker's own script has them")

@@ -20,8 +20,8 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.errors import StoreError, TicketError
-from spikemesh.run.config.node_config import NodeConfig, check_option
-from spikemesh.run.config.parsing import check_bind, find_folder
+from spikemesh.run.config.node_config import DESCRIPTIONS, NodeConfig, check_option
+from spikemesh.run.config.parsing import find_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -31,20 +31,12 @@ from spikemesh.ui.cli.commands.doctor.bench_process import Options
 from spikemesh.ui.cli.commands.doctor.finding import Finding, note, ok
 from spikemesh.ui.cli.commands.doctor.folder import check_folder
 from spikemesh.ui.cli.options import (
-    BUCKET_HELP,
-    DEVICE_HELP,
     FAMILY_OPTION,
     JSON_OPTION,
-    MICRO_BATCH_HELP,
-    PRECISION_HELP,
     PRESET_HELP,
-    RELAY_HELP,
-    SET_OPTION,
-    Precision,
     complete_device,
     complete_preset,
-    parse_bucket_urls,
-    parse_relays,
+    parse_node_options,
 )
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.utils.system.memory import available_memory_bytes
@@ -52,6 +44,7 @@ from spikemesh.utils.system.memory import available_memory_bytes
 if TYPE_CHECKING:
     from spikemesh.ui.cli.commands.doctor.network import Contacts
 
+NUM_TIMED_STEPS = 5
 STATE_COLORS = {"ok": "green", "note": "yellow", "error": "red"}
 
 _bench_option = partial(typer.Option, rich_help_panel="Measure training speed")
@@ -71,17 +64,18 @@ def doctor(
         Path | None,
         typer.Option(file_okay=False, help="Folder in which you would join by ticket. Default: as for `join`."),
     ] = None,
-    bind: Annotated[
-        str | None, typer.Option(metavar="IP:PORT", help="UDP address to test. Default: the node's saved address.")
-    ] = None,
-    bucket: Annotated[list[str] | None, typer.Option(metavar="URL", help=BUCKET_HELP)] = None,
-    relay: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help=f"{RELAY_HELP} Default: the node's or the ticket's.")
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="NAME=VALUE",
+            help="Check with this bind, relay or bucket, as for `join`. With --bench, choose the precision, the "
+            "micro-batch, or a preset value such as model.d_model=256. Can be repeated.",
+        ),
     ] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
     bench: Annotated[bool, _bench_option("--bench", help="Measure speed and memory instead of checking.")] = False,
     model: Annotated[str | None, FAMILY_OPTION] = None,
-    assignments: Annotated[list[str] | None, SET_OPTION] = None,
     preset: Annotated[
         str | None,
         _bench_option(
@@ -89,10 +83,7 @@ def doctor(
             autocompletion=complete_preset,
         ),
     ] = None,
-    device: Annotated[str, _bench_option(help=DEVICE_HELP, metavar="NAME", autocompletion=complete_device)] = "auto",
-    precision: Annotated[Precision, _bench_option(help=PRECISION_HELP)] = "auto",
-    micro_batch: Annotated[int, _bench_option(min=0, max=1 << 16, help=MICRO_BATCH_HELP)] = 0,
-    steps: Annotated[int, _bench_option(min=1, max=1 << 20, help="Training steps to time.")] = 5,
+    device: Annotated[str, _bench_option(help=f"{DESCRIPTIONS['device']}.", autocompletion=complete_device)] = "auto",
 ) -> None:
     """Check whether this machine can join a run, or measure its speed.
 
@@ -111,31 +102,26 @@ def doctor(
       spikemesh doctor --bench --model my_model.py
     """
     if bench:
-        refuse_options(context, ["run", "folder", "bind", "bucket", "relay"], "cannot be combined with --bench")
+        refuse_options(context, ["run", "folder"], "cannot be combined with --bench")
         with usage_errors("--device"):
             check_option("device", device)
+        overrides = tuple(text for text in assignments or () if "." in text.partition("=")[0])
+        others = [text for text in assignments or () if text not in overrides]
+        config = NodeConfig().with_options(_parse_options(others, ["precision", "micro-batch"]))
         bench_options = Options(
             model=model,
             preset=preset,
-            assignments=tuple(assignments or ()),
+            assignments=overrides,
             device=device,
-            precision=precision,
-            micro_batch=micro_batch,
-            num_steps=steps,
+            precision=config.precision,
+            micro_batch=config.micro_batch,
+            num_steps=NUM_TIMED_STEPS,
         )
         run_benchmark(bench_options, as_json=as_json)
         return
-    bench_only = ["model", "preset", "assignments", "device", "precision", "micro_batch", "steps"]
-    refuse_options(context, bench_only, "applies only with --bench")
-    if bind:
-        with usage_errors("--bind"):
-            bind = check_bind(bind)
-    if run is None:
-        refuse_options(context, ["bucket"], "applies only with a ticket or a node's folder")
-    options: dict[str, object] = {"bucket": parse_bucket_urls(bucket)}
-    if relay:
-        options["relay"] = parse_relays(relay)
-    findings = list(_run_checks(run, folder, bind, options))
+    refuse_options(context, ["model", "preset", "device"], "applies only with --bench")
+    options = _parse_options(assignments, ["bind", "relay"] if run is None else ["bind", "relay", "bucket"])
+    findings = list(_run_checks(run, folder, options))
     problems = [finding for finding in findings if finding.state == "error"]
     if as_json:
         print_json({"ok": not problems, "findings": findings})
@@ -144,9 +130,14 @@ def doctor(
     raise typer.Exit(problems[0].code if problems else 0)
 
 
-def _run_checks(
-    run: str | None, folder: Path | None, bind: str | None, options: Mapping[str, object]
-) -> Iterator[Finding]:
+def _parse_options(assignments: list[str] | None, allowed: list[str]) -> dict[str, object]:
+    options = parse_node_options(assignments)
+    if unused := options.keys() - allowed:
+        raise typer.BadParameter(f"{min(unused)} has no effect here, unlike {', '.join(allowed)}", param_hint="--set")
+    return options
+
+
+def _run_checks(run: str | None, folder: Path | None, options: Mapping[str, object]) -> Iterator[Finding]:
     from spikemesh.kernels import instruction_set
     from spikemesh.ui.cli.commands.doctor.network import Contacts, check_network
 
@@ -172,7 +163,7 @@ def _run_checks(
         if run is not None:
             contacts = _list_contacts(run_folder, ticket, config)
         last_port = run_folder.read_port()
-        checks = check_network(bind or config.bind, contacts, last_port=last_port, is_running=run_folder.is_running)
+        checks = check_network(config.bind, contacts, last_port=last_port, is_running=run_folder.is_running)
         yield from asyncio.run(checks)
     jumped_s = (time.time() - wall_s) - (time.monotonic() - monotonic_s)
     yield machine.check_clock(run_folder.path, time.time(), jumped_s)

@@ -136,7 +136,7 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
         except OSError as error:
             is_reserved = error.errno == errno.EACCES and port > 1023  # Windows sets some ports aside, as for Hyper-V.
             if error.errno != errno.EADDRINUSE and not is_reserved:
-                hint = "Set --bind to an address of this machine, such as 0.0.0.0:0. A fixed port must be above 1023."
+                hint = "Use an address of this machine (--set bind=0.0.0.0:0). A fixed port must be above 1023."
                 return problem("socket", TransportError(f"cannot bind a UDP socket to {bind} ({error.strerror})"), hint)
         else:
             return ok("socket", f"a UDP socket can be bound to {bind}")
@@ -146,7 +146,7 @@ def check_socket(bind: str, last_port: int = 0, *, is_running: bool = False) -> 
         return ok("socket", f"UDP port {port} is in use, and this folder's node is running")
     message = f"UDP port {port} is in use by another program"
     if requested.port:
-        hint = "Stop that program, or set another port in --bind (0 picks a free one)."
+        hint = "Stop that program, or let the node pick a free port (--set bind=0.0.0.0:0)."
         return problem("socket", TransportError(message), hint)
     hint = "The node will pick another port, so its earlier tickets will work only through a relay."
     return note("socket", message, hint)
@@ -174,7 +174,7 @@ def check_nat(hosts: Iterable[str], *, has_relays: bool = False) -> Finding:
         return note(
             "reachable",
             f"no address that another machine could use ({listing})",
-            "Connect to a network and do not --bind to 127.0.0.1, unless all peers are on this machine.",
+            "Connect to a network and do not bind to 127.0.0.1, unless all peers are on this machine.",
         )
     if has_relays:
         return ok("reachable", f"behind NAT ({listing}), so peers in other networks connect with a relay's help")
@@ -209,7 +209,7 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
         if contacts.has_run:
             return [note("peers", "no peers are known yet", "Give others your ticket, or join with one of theirs.")]
         error = TicketError("this ticket has no address, because its run is in a bucket, such as a shared folder")
-        hint = "Ask where the bucket is. Check it with `--bucket`, and run `spikemesh join TICKET --bucket PATH`."
+        hint = "Ask where the bucket is. Check it (--set bucket=PATH), and run `spikemesh join TICKET --bucket PATH`."
         return [problem("peers", error, hint)]
 
     findings = await asyncio.gather(
@@ -221,7 +221,7 @@ async def _check_contacts(transport: Transport, contacts: Contacts, relays: Rela
         return [*findings, ok("peers", f"{num_reached} of {len(findings)} reachable")]
 
     if any(finding.message == OTHER_PROTOCOL for finding in findings):
-        hint = advise_upgrade()
+        hint = advise_upgrade(may_be_earlier=True)
     elif contacts.peers:
         hint = "Allow UDP in your firewall. Try later, or with a fresh ticket from a running node or the run's page."
     else:
