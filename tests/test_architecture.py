@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import pkgutil
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -195,8 +196,8 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.demo": _layer(
         "the demo orchestrates runs and parses no arguments",
-        f"{UTILS} swarm.codec swarm.store {NODE} run {LM} lm.train {MODELS} ui.display ui.dashboard",
-        "torch numpy msgspec rich",
+        f"{UTILS} run {LM} {MODELS} ui.display ui.dashboard ui.site",
+        "rich",
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
@@ -420,6 +421,16 @@ def test_source_files_are_found() -> None:
 def test_imports_follow_the_rules(path: str) -> None:
     found = find_violations((PACKAGE / path).read_text(encoding="utf-8"), path)
     assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize("folder", ["testbed", "tests", "benchmarks"])
+def test_tests_and_benchmarks_share_code_only_through_the_testbed(folder: str) -> None:
+    """This searches the text, to also find the imports of embedded scripts, and modules that run with `-m`."""
+    others = "|".join({"tests", "benchmarks"} - {folder})
+    pattern = re.compile(rf'^ *(from|import) ({others})\b|"({others})\.\w', re.MULTILINE)
+    paths = list((Path(__file__).parents[1] / folder).rglob("*.py"))
+    assert paths
+    assert [path for path in paths if pattern.search(path.read_text(encoding="utf-8"))] == []
 
 
 def test_no_folder_has_more_than_20_source_files() -> None:

@@ -198,16 +198,9 @@ def test_invalid_options_are_rejected_before_writing(
 )
 def test_invalid_preset_file_is_rejected(content: bytes, reason: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
     (tmp_path / "mine.toml").write_bytes(content)
-    for command in (["init", tmp_path / "run"], ["demo", "--folder", tmp_path / "run"]):
-        code, _, err = run(*command, "--preset", tmp_path / "mine.toml")
-        assert code == 2 and reason in err
+    code, _, err = run("init", tmp_path / "run", "--preset", tmp_path / "mine.toml")
+    assert code == 2 and reason in err
     assert not (tmp_path / "run").exists()
-
-
-def test_unknown_preset_does_not_delete_existing_demo(tmp_path: Path, run: Run) -> None:  # noqa: F811
-    (tmp_path / "demo.json").write_text("{}")
-    assert run("demo", "--fresh", "--preset", "large", "--folder", tmp_path)[0] == 2
-    assert (tmp_path / "demo.json").exists()
 
 
 def test_examples_name_only_existing_presets() -> None:

@@ -3,6 +3,6 @@
 Subpackages:
     cli: The `spikemesh` command line.
     dashboard: A web page about one node.
-    demo: Five nodes that train together on this machine.
+    demo: A public run with an organizer and three guests on this machine.
     display: Progress bars and spike plots.
 """

@@ -35,7 +35,7 @@ _FILES = {Path(file.name).stem: file for file in files(__name__).iterdir() if fi
 PRESET_NAMES = tuple(sorted(_FILES))
 
 DEFAULT_PRESET = "nano"
-"""The preset that new runs and the demo use unless another one is given."""
+"""The preset of the demo, and of new runs unless another one is given."""
 
 BUDGET_KEY = "train.budget_tokens"
 

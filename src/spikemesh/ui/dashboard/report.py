@@ -7,7 +7,6 @@ address is removed first: the hints of notices and events, and all events that a
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -68,9 +67,7 @@ SHAREABLE_EVENTS = frozenset(
 """The events whose messages contain no path, URL or network address."""
 
 
-def write_report(
-    folder: str | Path, out: str | Path, results: Sequence[tuple[str, str]] = (), *, with_sample: bool = True
-) -> None:
+def write_report(folder: str | Path, out: str | Path, *, with_sample: bool = True) -> None:
     """Write the dashboard of the node in `folder` to the HTML file `out`, whether or not the node is running.
 
     The file needs no server and no internet access. It is meant to be shared, so it has no ticket, path, URL or network
@@ -79,7 +76,6 @@ def write_report(
     Args:
         folder: The node's folder.
         out: The file to write. An existing file is replaced.
-        results: Rows of (label, text) for an additional section.
         with_sample: Whether to include text from the model, which may repeat its training data.
 
     Raises:
@@ -95,7 +91,6 @@ def write_report(
         "node": msgspec.structs.replace(node, health=_drop_hint(node.health), warnings=warnings),
         "events": [_drop_hint(event) for event in state["events"] if event.event in SHAREABLE_EVENTS],
         "model": _sample_current_model(run) if with_sample else None,
-        "results": results,
         "frozen_s": time.time(),
     }
     write_file_atomic(Path(out), render_page(state).encode())

@@ -367,8 +367,6 @@ const frozen = JSON.parse(byId("state").textContent);
 if (frozen) {
   update(frozen);
   showConnection("", `Report of ${dateTime.format(1000 * frozen.frozen_s)}`);
-  showFacts("results", frozen.results);
-  byId("results-section").hidden = !frozen.results.length;
 } else {
   subscribe();
 }
