@@ -3,6 +3,8 @@
 cmake_minimum_required(VERSION 3.18)
 project(spikemesh_kernels LANGUAGES C CXX)
 
+option(THIS_CPU_ONLY "Build quickly, with only the best instruction set of this CPU" OFF)
+
 set(CMAKE_CXX_STANDARD 17)
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
@@ -15,19 +17,21 @@ find_package(nanobind CONFIG REQUIRED)
 
 set(CPP src/spikemesh/kernels/cpp)
 # The Python bindings: checkpoint merging, deltas and spiking networks.
+# Most of their compile time goes into headers, which a unity build reads once for them and once for nanobind.
+set(CMAKE_UNITY_BUILD ${THIS_CPU_ONLY})
+set(CMAKE_UNITY_BUILD_BATCH_SIZE 0)
 nanobind_add_module(_native NB_STATIC STABLE_ABI ${CPP}/module.cpp
   ${CPP}/merge/bind_combine.cpp
   ${CPP}/delta/bind_delta.cpp
   ${CPP}/spiking/bind_copy_head.cpp ${CPP}/spiking/bind_conv.cpp
   ${CPP}/spiking/bind_recurrence.cpp ${CPP}/spiking/bind_lif.cpp ${CPP}/spiking/bind_runtime.cpp)
+set(CMAKE_UNITY_BUILD OFF)
 
 add_subdirectory(${CPP} kernels)
 foreach(kernels IN LISTS KERNELS)
   target_sources(_native PRIVATE $<TARGET_OBJECTS:${kernels}>)
 endforeach()
-if(kernels_avx2 IN_LIST KERNELS)
-  target_compile_definitions(_native PRIVATE SPIKEMESH_X86)
-endif()
+target_compile_definitions(_native PRIVATE ${DISPATCH_DEFINITIONS})
 
 install(TARGETS _native LIBRARY DESTINATION spikemesh/kernels)
 if(MINGW)

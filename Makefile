@@ -6,34 +6,67 @@ WORKERS := 2
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
 # Runs a slow command and prints its progress every ten seconds.
 STEP := $(PYTHON) .ci/step
+# If one of the two jobs fails, make lets the other finish, and the next call repeats only the failed one.
+IN_PARALLEL := --jobs 2 --silent --no-print-directory
+# The compilers do not inherit that limit. They use all cores, but yield to pip, which can use only one.
+BUILD := env MAKEFLAGS= nice -n 5 $(PIP) --no-deps --editable .
+LARGE_MODULES := torch._dynamo, iroh, typer, rich.progress, uvicorn
 # The extension module is rebuilt when one of these changes.
 NATIVE_SOURCES := CMakeLists.txt $(wildcard runtime/spikemesh.[ch] src/spikemesh/kernels/cpp/*.* src/spikemesh/kernels/cpp/*/*.*)
 # Checks the only package that differs between systems. Following its imports would analyze torch once per system.
 MYPY_SYSTEM := $(BIN)/mypy src/spikemesh/utils/system --follow-imports skip --no-warn-return-any --cache-dir build/mypy
 C_SOURCES = $(shell git ls-files '*.c' '*.h' '*.cpp' '*.hpp')
 
-.PHONY: install develop demo release wheel docs docs-serve test test-long test-thorough test-busy test-avx512 check bench results fuzz soak clean
+# Each process would otherwise compile the same Python sources again.
+unexport PYTHONDONTWRITEBYTECODE
 
-install: $(VENV)/installed
+.PHONY: install install-portable develop demo release wheel docs docs-serve test test-long test-thorough test-busy test-avx512 check bench results fuzz soak clean
 
-# Adds the dependencies of the tests, benchmarks and documentation (about 1 GB).
-develop: $(VENV)/developed
+# Compiles only the kernels that this CPU uses.
+install:
+	@$(MAKE) $(IN_PARALLEL) $(VENV)/packages $(VENV)/kernels
 
-# torch is installed first, at its pinned version, so that no other package pulls in a different build of it.
-# pip does not byte-compile an editable install, which would slow down every command in a read-only container.
-$(VENV)/installed: pyproject.toml constraints.txt $(NATIVE_SOURCES)
-	@$(STEP) 1/3 10 'Creating $(VENV)' $(PYTHON) -m venv $(VENV)
-	@$(STEP) 2/3 30 'Installing torch' $(PIP) torch
-	@$(STEP) 3/3 75 'Installing spikemesh and compiling its kernels' $(PIP) --editable '.[all]'
+# Compiles the kernels for every CPU, as in a wheel.
+install-portable:
+	@$(MAKE) $(IN_PARALLEL) $(VENV)/packages $(VENV)/all-kernels
+
+# Also adds the dependencies of the long tests, benchmarks and documentation (about 1 GB).
+develop:
+	@$(MAKE) $(IN_PARALLEL) $(VENV)/dev-packages $(VENV)/all-kernels
+
+$(VENV)/created:
+	@$(STEP) 1/4 5 'Creating $(VENV)' $(PYTHON) -m venv $(VENV)
+	@touch $@
+
+# pip would byte-compile thousands of modules that we never use, but not our own. Importing compiles only the used ones.
+$(VENV)/packages: $(VENV)/created pyproject.toml constraints.txt
+	@$(BIN)/python .ci/requirements all >$@.txt
+	@$(STEP) 2/4 60 'Installing packages' $(PIP) --no-compile --requirement $@.txt
+	@$(STEP) 4/4 15 'Byte-compiling packages' $(BIN)/python -c 'import $(LARGE_MODULES)'
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 
-$(VENV)/developed: $(VENV)/installed
-	@$(STEP) 1/2 120 'Installing development dependencies' $(PIP) 'spikemesh[dev]'
-	@$(STEP) 2/2 5 'Installing SpikingJelly for its example' $(PIP) --no-deps spikingjelly
+$(VENV)/kernels: $(VENV)/created pyproject.toml $(NATIVE_SOURCES)
+	@rm -f $(VENV)/all-kernels
+	@$(STEP) 3/4 60 'Compiling the kernels for this CPU' $(BUILD) --config-settings cmake.define.THIS_CPU_ONLY=ON
 	@touch $@
 
-# Pass options with ARGS, as in `make demo ARGS=--compare`.
+$(VENV)/all-kernels: $(VENV)/created pyproject.toml $(NATIVE_SOURCES)
+	@$(STEP) 3/4 120 'Compiling the kernels for every CPU' $(BUILD)
+	@touch $@ $(VENV)/kernels
+
+$(VENV)/test-packages: pyproject.toml constraints.txt | install
+	@$(BIN)/python .ci/requirements test >$@.txt
+	@$(STEP) 1/1 10 'Installing test dependencies' $(PIP) --requirement $@.txt
+	@touch $@
+
+$(VENV)/dev-packages: $(VENV)/packages
+	@$(BIN)/python .ci/requirements dev >$@.txt
+	@$(STEP) 1/2 180 'Installing development dependencies' $(PIP) --requirement $@.txt
+	@$(STEP) 2/2 5 'Installing SpikingJelly for its example' $(PIP) --no-deps spikingjelly
+	@touch $@ $(VENV)/test-packages
+
+# Pass options with ARGS, as in `make demo ARGS='--folder runs/mine'`.
 demo: install
 	$(BIN)/spikemesh demo $(ARGS)
 
@@ -54,7 +87,7 @@ else
 	cp build/wheel/*.whl dist
 endif
 
-# Turns the wheels in dist/ into a release, for `spikemesh init --public --wheels dist`.
+# Turns the wheels in dist/ into a release, for `spikemesh site FOLDER --wheels dist`.
 release: install
 	$(BIN)/python installer/build.py dist
 
@@ -67,7 +100,7 @@ docs-serve: develop
 
 # The tests to run after every change. ARGS go to pytest: ARGS=--durations=20.
 # All tests of a file run in one process, so that the file's fixtures are built once.
-test: develop
+test: $(VENV)/test-packages
 	$(BIN)/pytest -m 'not long' -n $(WORKERS) --dist loadfile $(ARGS)
 
 # All other tests: those that are slow, or that need processes, sockets, a browser or a compiler.
@@ -109,7 +142,7 @@ bench: develop
 results: install
 	$(BIN)/python -m docs.results
 
-# Runs a million inputs per format through the decoders, and saves each crash in tests/fuzz/crashes: make fuzz ARGS=--help.
+# Runs a million inputs per format through the decoders, and saves each crash in testbed/fuzz/crashes: make fuzz ARGS=--help.
 fuzz: develop
 	@$(PIP) atheris==3.0.0
 	$(BIN)/python -m benchmarks fuzz $(ARGS)

@@ -65,7 +65,7 @@ def list_requirements() -> list[Requirement]:
     """Return the requirements of the base install and of every extra that is meant for users."""
     lines = list(PROJECT["dependencies"])
     for extra, extra_lines in PROJECT["optional-dependencies"].items():
-        if extra not in ("dev", "docs"):
+        if extra not in ("test", "dev", "docs"):
             lines += extra_lines
     return [Requirement(line) for line in lines if not line.startswith("spikemesh[")]
 

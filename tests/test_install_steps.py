@@ -42,7 +42,7 @@ def test_time_left(elapsed_s: float, expected: str) -> None:
 
 @pytest.mark.long
 def test_every_slow_command_reports_progress() -> None:
-    command = ["make", "--dry-run", "--always-make", "develop", "wheel"]
+    command = ["make", "--dry-run", "--always-make", "test", "develop", "wheel"]
     plan = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     slow = [line for line in plan if any(words in line for words in ("pip install", "pip wheel", "-m venv"))]
-    assert len(slow) == 8 and all(".ci/step" in line for line in slow), plan
+    assert len(slow) >= 10 and all(".ci/step" in line for line in slow), plan

@@ -92,11 +92,14 @@ def native_driver() -> Driver:
 
 
 def _find_installed_build() -> Path | None:
-    """Return an up-to-date build from `make install`, if there is one. Reusing it saves minutes of compilation."""
+    """Return an up-to-date build from `make develop`, if there is one. Reusing it saves minutes of compilation."""
     sources = [*ROOT.glob("src/spikemesh/kernels/cpp/**/*.*"), *ROOT.glob("runtime/spikemesh.[ch]")]
     changed = max(path.stat().st_mtime_ns for path in sources)
-    modules = sorted(BUILD.parent.glob("*/_native*.so"))
-    return next((module.parent for module in modules if module.stat().st_mtime_ns > changed), None)
+    for module in sorted(BUILD.parent.glob("*/_native*.so")):
+        has_all_sets = "THIS_CPU_ONLY:BOOL=OFF" in (module.parent / "CMakeCache.txt").read_text()
+        if has_all_sets and module.stat().st_mtime_ns > changed:
+            return module.parent
+    return None
 
 
 @functools.cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -14,6 +15,8 @@ from testbed.reference_kernels import use_reference_kernels
 from tests.kernels.merge.oracle import MergeCase, Stats
 
 COMPILED: tuple[str, ...] = native.instruction_sets
+if os.environ.get("SPIKEMESH_REQUIRE_ALL_KERNELS"):  # CI sets this.
+    assert "generic" in COMPILED, "only this CPU's instruction set was compiled: run `make develop`"
 ALL = ("numpy", *COMPILED)
 GUARD = np.full(67, 0xA5, np.uint8)
 """Placed on both sides of an output to detect stray writes. Its odd length makes the output unaligned."""

@@ -59,3 +59,8 @@ def test_missing_kernels_are_reported_with_advice() -> None:
     message = result.stderr.splitlines()[-1]
     assert result.returncode != 0
     assert message.startswith("ImportError: ") and "C++17" in message
+
+
+def test_kernels_for_another_cpu_are_refused_with_advice() -> None:
+    result = run_python("import spikemesh.kernels._native as native; native.instruction_sets = ()\n" + SCRIPT)
+    assert result.returncode == 1 and "make install-portable" in result.stderr.splitlines()[-1]

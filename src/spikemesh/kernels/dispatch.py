@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy.typing as npt
 
+from spikemesh.errors import SpikemeshError
+
 
 def _load_native() -> Any:
     try:
@@ -20,6 +22,11 @@ def _load_native() -> Any:
 
 
 def _select_instruction_set() -> str:
+    if not native.instruction_sets:
+        raise SpikemeshError(
+            "the kernels were compiled on another machine, for an instruction set that this CPU lacks",
+            hint="In the spikemesh source folder, run `make install-portable`.",
+        )
     name: str = os.environ.get("SPIKEMESH_KERNELS") or native.instruction_sets[0]
     if name not in native.instruction_sets:
         choices = ", ".join(native.instruction_sets)
@@ -35,6 +42,7 @@ instruction_set: str = _select_instruction_set()
 """The instruction set in use: "avx512", "avx2" or "generic".
 
 It defaults to the best set that the CPU supports. Set the environment variable `SPIKEMESH_KERNELS` to choose another.
+`make install` compiles no other set, unlike `make install-portable` and wheels.
 """
 
 

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import pandas
 import pyarrow as pa
 import pytest
 from pyarrow import ipc, parquet
@@ -101,10 +100,13 @@ def test_all_tables_give_the_same_rows(tmp_path: Path) -> None:
         assert read(path) == ['a, "b"\nc', "é"], path.name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a.CSV", "a.tsv", "a.feather", "a.arrow"])
 def test_other_tables_are_refused_with_a_conversion_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
+    import pandas
+
     monkeypatch.chdir(tmp_path)
     frame = pandas.DataFrame(ROWS)
     if name in ("a.CSV", "a.tsv"):
@@ -182,7 +184,8 @@ SPLITS = {split: [f"{split} {number}" for number in range(5)] for split in ("tra
 
 @pytest.fixture
 def datasets(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Any:
-    module = pytest.importorskip("datasets")
+    import datasets as module
+
     monkeypatch.setattr(module.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(module.config, "HF_DATASETS_CACHE", tmp_path_factory.mktemp("cache"))
     return module

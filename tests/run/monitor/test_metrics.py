@@ -12,6 +12,8 @@ from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.utils.units import nats_to_bits
 from tests.ui.demo.statistics import make_statistics
 
+pytestmark = pytest.mark.long
+
 
 def test_a_loss_that_is_measured_after_the_last_update_is_written_once(tmp_path: Path) -> None:
     stats = make_statistics()

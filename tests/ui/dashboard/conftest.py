@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
 
 import spikemesh
 from testbed.hang import HANG_S
@@ -17,6 +17,9 @@ from tests.shared import build_once
 from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import default_signals, run, text
 
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
+
 __all__ = ["default_signals", "lab", "lab_works", "run", "text"]
 
 HOSTILE_NAME = "<script>hacked=1</script><img>"
@@ -24,12 +27,13 @@ NUM_ROUNDS = 4
 FAKE_HOST = "host.test"
 """A test may answer the browser's requests to this host itself."""
 
-expect.set_options(timeout=1000 * HANG_S)
-
 
 @pytest.fixture
 def page() -> Iterator[Page]:
     """A page in Chromium. The test fails if the page throws, violates its policy or contacts another machine."""
+    from playwright.sync_api import expect, sync_playwright  # `make test` does not install it.
+
+    expect.set_options(timeout=1000 * HANG_S)
     if (chromium := shutil.which("chromium")) is None:
         skip_unsupported("has no browser: install the package chromium")
     problems: list[str] = []

@@ -28,6 +28,8 @@ from tests.shared import build_once
 from tests.ui.dashboard.conftest import FAKE_HOST
 from tests.ui.dashboard.test_browser import check_accessibility, get_fact
 
+pytestmark = pytest.mark.long
+
 URL = f"https://{FAKE_HOST}/run/"
 HOSTILE_TEXT = '"></title></script><img src=x onerror=hacked=1>$state'
 ABOUT = About(
@@ -74,7 +76,6 @@ def show_state(page: Page, state: Any, **changes: Any) -> None:
     show(page, render_page(state, "public", title="Title", description=""))
 
 
-@pytest.mark.long
 def test_page_is_complete_before_the_node_has_run(page: Page, folder: RunFolder) -> None:
     requests: list[str] = []
     page.on("request", lambda request: requests.append(request.url))
@@ -99,7 +100,6 @@ def test_page_is_complete_before_the_node_has_run(page: Page, folder: RunFolder)
     assert page.locator("#about dd").all_inner_texts() == 4 * ["Not stated"]
 
 
-@pytest.mark.long
 def test_only_a_safe_url_becomes_part_of_a_command(page: Page, folder: RunFolder, tmp_path: Path) -> None:
     html = render(folder)
     for suffix in ("", "/", "/index.html", "/index", "/?a=;evil#;evil"):
@@ -116,7 +116,6 @@ def test_only_a_safe_url_becomes_part_of_a_command(page: Page, folder: RunFolder
         assert page.inner_text("#join").split()[2] == "TICKET" and "evil" not in page.inner_text("body")
 
 
-@pytest.mark.long
 def test_hostile_text_stays_text_and_fits_a_phone(page: Page, folder: RunFolder) -> None:
     long_text = HOSTILE_TEXT + 300 * "W"
     about = About(organizer=long_text, purpose=long_text, license=long_text, model_url=URL + 300 * "w")
@@ -140,7 +139,6 @@ def test_hostile_text_stays_text_and_fits_a_phone(page: Page, folder: RunFolder)
     check_accessibility(page)
 
 
-@pytest.mark.long
 def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFolder) -> None:
     state = parse_state(render(folder))
     pace = {"tokens_per_s": 1, "duration_s": 2 * HOUR_S}
@@ -158,7 +156,6 @@ def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFold
     assert page.is_hidden("#join")
 
 
-@pytest.mark.long
 def test_page_follows_steering(folder: RunFolder, text: Path) -> None:
     first = parse_state(render(folder))
     run = spikemesh.open(folder.path)
@@ -176,7 +173,6 @@ def test_page_follows_steering(folder: RunFolder, text: Path) -> None:
     assert [change["has_new_dataset"] for change in last["validation_curve"]["changes"]] == [False, True]
 
 
-@pytest.mark.long
 def test_page_of_another_family_claims_no_spikes(page: Page, text: Path, tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "other", model=tied_family.__file__, data=text, public=True)
     show(page, render(RunFolder(run.path)))

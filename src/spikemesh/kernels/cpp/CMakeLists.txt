@@ -1,4 +1,5 @@
 # Builds the kernels, which do not depend on Python, as object libraries and lists them in the variable KERNELS.
+# DISPATCH_DEFINITIONS has the macros that tell dispatch.hpp which instruction sets were compiled.
 
 # Exact sums require every operation to be rounded as written. -ffp-contract=off stops the compiler from fusing
 # a multiplication and an addition. The few sources that allow fusing are listed below.
@@ -21,17 +22,28 @@ function(add_kernels name)
   set(KERNELS ${KERNELS} kernels_${name} PARENT_SCOPE)
 endfunction()
 
-macro(add_instruction_set name)
-  add_kernels(${name} ${PER_INSTRUCTION_SET})
-  target_compile_definitions(kernels_${name} PRIVATE ISA=${name})
-  target_compile_options(kernels_${name} PRIVATE ${ARGN})
-endmacro()
+set(OPTIONS_avx2 -march=x86-64-v3)
+set(AVX512 -march=x86-64-v4 -mprefer-vector-width=512 CACHE STRING "AVX-512 options (make test-avx512 overrides them)")
+set(OPTIONS_avx512 ${AVX512})
+
+if(NOT CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64|amd64")
+  set(SETS generic)
+elseif(THIS_CPU_ONLY)
+  try_run(EXIT_CODE IS_COMPILED ${CMAKE_CURRENT_BINARY_DIR} ${CMAKE_CURRENT_SOURCE_DIR}/print_best_set.cpp
+    COMPILE_OUTPUT_VARIABLE LOG RUN_OUTPUT_VARIABLE SETS)
+  if(NOT SETS MATCHES "^(generic|avx2|avx512)$")
+    message(FATAL_ERROR "Cannot detect this CPU's instruction set. Try `make install-portable`.\n${LOG}\n${SETS}")
+  endif()
+  set(DISPATCH_DEFINITIONS SPIKEMESH_X86 SPIKEMESH_ONLY_SET=${SETS} PARENT_SCOPE)
+else()
+  set(SETS generic avx2 avx512)
+  set(DISPATCH_DEFINITIONS SPIKEMESH_X86 PARENT_SCOPE)
+endif()
 
 add_kernels(exact merge/exact.cpp)
-add_instruction_set(generic)
-if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64|amd64")
-  add_instruction_set(avx2 -march=x86-64-v3)
-  set(AVX512 -march=x86-64-v4 -mprefer-vector-width=512 CACHE STRING "AVX-512 options (make test-avx512 overrides them)")
-  add_instruction_set(avx512 ${AVX512})
-endif()
+foreach(name IN LISTS SETS)
+  add_kernels(${name} ${PER_INSTRUCTION_SET})
+  target_compile_definitions(kernels_${name} PRIVATE ISA=${name})
+  target_compile_options(kernels_${name} PRIVATE ${OPTIONS_${name}})
+endforeach()
 set(KERNELS ${KERNELS} PARENT_SCOPE)

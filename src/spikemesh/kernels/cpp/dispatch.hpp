@@ -2,6 +2,7 @@
 //
 // Kernels are compiled once per instruction set, each into its own namespace. By default, the best set that the CPU
 // supports is used. The tests select each set in turn to check that the results are bit-identical.
+// `make install` compiles only one set, which the macro SPIKEMESH_ONLY_SET names.
 #pragma once
 #include <atomic>
 #include <vector>
@@ -10,7 +11,7 @@ namespace spikemesh {
 
 enum class InstructionSet { generic, avx2, avx512 };
 
-// Returns the instruction sets that this CPU supports, best first.
+// Returns the instruction sets that were compiled and that this CPU supports, best first.
 inline std::vector<InstructionSet> supported_sets() {
     std::vector<InstructionSet> sets;
 #if defined(SPIKEMESH_X86)
@@ -22,7 +23,13 @@ inline std::vector<InstructionSet> supported_sets() {
     if (avx2) sets.push_back(InstructionSet::avx2);
 #endif
     sets.push_back(InstructionSet::generic);
+#if defined(SPIKEMESH_ONLY_SET)
+    for (const InstructionSet set : sets)
+        if (set == InstructionSet::SPIKEMESH_ONLY_SET) return {set};
+    return {};  // kernels/dispatch.py then refuses to load.
+#else
     return sets;
+#endif
 }
 
 inline std::atomic<InstructionSet>& selected_set() {
@@ -37,7 +44,9 @@ inline const char* to_name(InstructionSet set) {
 }
 
 // `DISPATCH(combine)` evaluates to the function `combine` in the namespace of the selected instruction set.
-#if defined(SPIKEMESH_X86)
+#if defined(SPIKEMESH_ONLY_SET)
+#define DISPATCH(function) (::spikemesh::SPIKEMESH_ONLY_SET::function)
+#elif defined(SPIKEMESH_X86)
 #define DISPATCH(function)                                                       \
     (instruction_set() == InstructionSet::avx512 ? ::spikemesh::avx512::function \
      : instruction_set() == InstructionSet::avx2 ? ::spikemesh::avx2::function   \

@@ -14,7 +14,7 @@
 namespace spikemesh {
 namespace {
 
-constexpr int64_t kValuesPerThread = 1 << 19;  // Less work does not pay for starting a thread.
+constexpr int64_t kConvValuesPerThread = 1 << 19;  // Less work does not pay for starting a thread.
 
 // Where one channel starts in each array.
 struct Offsets {
@@ -35,7 +35,7 @@ void for_each_channel(const ConvShape& shape, size_t x_size, size_t weight_size,
     };
     require(has_stride(x_size, x_stride) && has_stride(weight_size, shape.num_taps) && has_stride(y_size, y_stride),
             "array sizes do not match");
-    const int64_t useful_threads = std::clamp<int64_t>(num_channels * y_stride / kValuesPerThread, 1, num_threads);
+    const int64_t useful_threads = std::clamp<int64_t>(num_channels * y_stride / kConvValuesPerThread, 1, num_threads);
     run_without_gil([&] {
         parallel_for(num_channels, static_cast<int>(useful_threads), [&](int64_t channel, int) {
             work(Offsets{channel * x_stride, channel * shape.num_taps, channel * y_stride});

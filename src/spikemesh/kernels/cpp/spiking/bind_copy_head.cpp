@@ -57,9 +57,9 @@ private:
 };
 
 // Owns the memory of a `CopyHeadScratch`.
-class Scratch {
+class HeadScratch {
 public:
-    explicit Scratch(const CopyHead& head)
+    explicit HeadScratch(const CopyHead& head)
         : window_(static_cast<size_t>(head.window)),
           match_lengths_(window_),
           by_token_(static_cast<size_t>(head.vocab_size)),
@@ -84,7 +84,7 @@ void copy_head_forward(In<float> logits, In<int64_t> tokens, In<float> weight, I
     const CopyHead head = make_copy_head(weight, decay, gain, damping, vocab_size);
     const Histories histories(tokens, logits.size(), batch_size, vocab_size);
     require(output.size() == logits.size(), "expected an output of the shape of the logits");
-    Scratch scratch(head);
+    HeadScratch scratch(head);
     run_without_gil([&] {
         for (int64_t row = 0; row < batch_size; ++row) {
             const int64_t start = row * vocab_size;
@@ -102,7 +102,7 @@ void copy_head_backward(In<float> logits, In<int64_t> tokens, In<float> weight, 
     require(grad_output.size() == logits.size() && grad_logits.size() == logits.size() &&
                 grad_weight.size() == weight.size() && grad_decay.size() == decay.size() && grad_scalars.size() == 2,
             "expected each gradient to have the size of its input");
-    Scratch scratch(head);
+    HeadScratch scratch(head);
     std::vector<double> by_length(weight.size());
     std::fill_n(grad_decay.data(), decay.size(), 0.0f);
     CopyHeadGradients gradients{by_length.data(), grad_decay.data(), 0, 0};
