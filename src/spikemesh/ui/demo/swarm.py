@@ -153,7 +153,8 @@ class _Watcher:
 
 def _make_node(folder: Path, name: str) -> NodeProcess:
     options = ["--name", name, "--bind", "127.0.0.1:0", "--threads", "1"]
-    options += ["--set", "pause-on-battery=false"]  # The user is watching, and it takes only minutes.
+    # The user is waiting, so the nodes yield neither to other programs nor to the battery.
+    options += ["--set", "nice=0", "--set", "pause-on-battery=false"]
     if name == ORGANIZER:
         options.append("--no-train")
     return NodeProcess(RunFolder(folder / name), options)
