@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parent
 SUBJECTS = ("kernels", "model", "edge", "merge", "swarm", "byzantine")
 USAGE = """usage: python -m benchmarks NAME [--commit] [options]
 
-A benchmark prints one JSON line per result, and exits with 1 if it misses a target.
+A benchmark prints one JSON line per result, and exits with 1 if a check fails.
 --commit also saves the results in benchmarks/results. NAME --help shows the other options."""
 
 

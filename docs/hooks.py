@@ -97,11 +97,17 @@ def render_results() -> Iterator[str]:
     for path in sorted(RESULTS.glob("*.json")):
         document = json.loads(path.read_text())
         yield f"## {path.stem}"
-        yield f"Measured on {document['date']}, on {document['hardware']['cpu']}:\n\n```sh\n{document['command']}\n```"
-        rows = ["| name | value | unit | target | |", "|---|--:|---|--:|---|"]
+        yield f"Recorded at `{document['commit']}` on {document['date']}, on {document['hardware']['cpu']}:"
+        yield f"```sh\n{document['command']}\n```"
+        if run_commits := document.get("run_commits"):
+            yield f"Its training runs were measured at `{'`, `'.join(run_commits)}`."
+        rows = ["| name | value | unit | check |", "|---|--:|---|---|"]
         for line in document["results"]:
-            cells = (_format_cell(line[key]) for key in ("name", "value", "unit", "target"))
-            rows.append(f"| {' | '.join(cells)} | {'' if line['holds'] else '**missed**'} |")
+            cells = [_format_cell(line[key]) for key in ("name", "value", "unit")]
+            check = ""
+            if "target" in line:
+                check = f"{'meets' if line['holds'] else '**misses**'} {_format_cell(line['target'])}"
+            rows.append(f"| {' | '.join(cells)} | {check} |")
         yield "\n".join(rows)
 
 

@@ -1,21 +1,18 @@
 """Rewrite the figures in the README and the documentation from `benchmarks/results`. Run it with `make results`.
 
-A comment directly before a figure names its result as `FILE:NAME`. The figure keeps its number of decimals, and is bold
-if it misses its target:
+A comment directly before a figure names its result as `FILE:NAME`. The figure keeps its number of decimals:
 
-    The loss is <!--swarm_quality:seed0.loss.merged;bpb-->1.425 bpb.
+    The loss is <!--attach.diloco:attach.loss;bpb-->2.051 bpb.
 
 Braces expand as in a shell, and `*` matches any text. Options follow after semicolons:
 
     bpb, MB, GB, %   Convert to this unit.
     gossip_s         Convert gossip periods to seconds.
-    target           Show the target instead of the value.
-    max, sum         Combine several results. Otherwise, all of them must give the same figure.
+    min, max, sum    Combine several results. Otherwise, all of them must give the same figure.
 
-If the figure is a whole cell of a table, the comment fills the rest of the row, with one result per cell. One further
-cell gets their target, and keeps its sign:
+If the figure is a whole cell of a table, the comment fills the rest of the row, with one result per cell.
 
-    | Findings | <!--fuzz.{delta,record}:findings-->0 | 0 | ≤ 0 |
+    | Findings | <!--fuzz.{delta,record}:findings-->0 | 0 |
 
 Write comments without spaces, so that they do not count as words, and never at the start of a line, where they would
 turn off Markdown.
@@ -37,10 +34,9 @@ from spikemesh.swarm.sync.gossip import GossipConfig
 
 ROOT = Path(__file__).parent.parent
 UNITS = ("bpb", "MB", "GB", "%", "gossip_s")
-MODES = ("target", "max", "sum")
+MODES = {"min": min, "max": max, "sum": sum}
 
-NUMBER = r"-?\d+(?:,\d{3})*(?:\.\d+)?"
-FIGURE = rf"(?:\*\*{NUMBER}\*\*|{NUMBER})"
+FIGURE = r"-?\d+(?:,\d{3})*(?:\.\d+)?"
 COMMENT = r"(?P<comment><!--\s*(?P<source>[\w.{},*]+:\S+?)\s*-->)"
 ROW = re.compile(rf"(?<=\| ){COMMENT}(?P<cells>{FIGURE} \|.*)")
 SINGLE_FIGURE = re.compile(rf"{COMMENT}(?P<figure>{FIGURE})?")
@@ -56,8 +52,6 @@ class Result:
 
     value: float | str
     unit: str
-    target: float | None
-    holds: bool
 
 
 @dataclass(frozen=True)
@@ -74,7 +68,7 @@ def load_results(folder: Path) -> dict[str, Result]:
     results = {}
     for path in sorted(folder.glob("*.json")):
         for line in json.loads(path.read_text(encoding="utf-8"))["results"]:
-            results[f"{path.stem}:{line['name']}"] = Result(line["value"], line["unit"], line["target"], line["holds"])
+            results[f"{path.stem}:{line['name']}"] = Result(line["value"], line["unit"])
     return results
 
 
@@ -105,7 +99,7 @@ def parse_source(text: str, results: Mapping[str, Result]) -> Source:
     units = [option for option in options if option in UNITS]
     modes = [option for option in options if option in MODES]
     if len(units[:1] + modes[:1]) != len(options):
-        raise FigureError(f"{text} may have only one option of {UNITS}, and one of {MODES}.")
+        raise FigureError(f"{text} may have only one option of {UNITS}, and one of {tuple(MODES)}.")
     selected = select(pattern, results)
     if any(isinstance(result.value, str) for result in selected):
         raise FigureError(f"{pattern} selects a result that is not a number.")
@@ -126,29 +120,19 @@ def convert(value: float, unit: str, new_unit: str | None) -> float:
     return value
 
 
-def format_figure(value: float, old_figure: str, *, holds: bool = True) -> str:
+def format_figure(value: float, old_figure: str) -> str:
     """Format a value with as many decimals as the figure that it replaces."""
-    decimals = len(old_figure.strip("*").partition(".")[2])
-    figure = f"{value:z,.{decimals}f}"
-    return figure if holds else f"**{figure}**"
+    decimals = len(old_figure.partition(".")[2])
+    return f"{value:z,.{decimals}f}"
 
 
 def format_values(source: Source, old_figure: str) -> list[str]:
-    """Return one figure for each result, or a single one for `max` and `sum`."""
+    """Return one figure for each result, or a single one if the comment combines them."""
     values = [convert(result.value, result.unit, source.unit) for result in source.results]
-    holds = [result.holds for result in source.results]
-    if source.mode in ("max", "sum"):
-        combined = max(values) if source.mode == "max" else sum(values)
-        return [format_figure(combined, old_figure, holds=all(holds))]
-    return [format_figure(value, old_figure, holds=held) for value, held in zip(values, holds, strict=True)]
-
-
-def find_target(source: Source) -> float | None:
-    """Return the target that the results share, ignoring those without one."""
-    targets = {convert(x.target, x.unit, source.unit) for x in source.results if x.target is not None}
-    if len(targets) > 1:
-        raise FigureError(f"The results have different targets: {sorted(targets)}. Show them separately.")
-    return targets.pop() if targets else None
+    if source.mode is not None:
+        combined = MODES[source.mode](values)
+        return [format_figure(combined, old_figure)]
+    return [format_figure(value, old_figure) for value in values]
 
 
 def render_single_figure(match: re.Match[str], results: Mapping[str, Result]) -> str:
@@ -156,13 +140,6 @@ def render_single_figure(match: re.Match[str], results: Mapping[str, Result]) ->
     source = parse_source(match["source"], results)
     if match["figure"] is None:
         raise FigureError(f"No figure follows {match['comment']}. Write one with the decimals you want, such as 0.00.")
-
-    if source.mode == "target":
-        target = find_target(source)
-        if target is None:
-            raise FigureError(f"{match['comment']} asks for a target, but the result has none.")
-        # The old figure's decimals would show a target that has changed from 3 to 3.5 as 4.
-        return f"{match['comment']}{round(target, 4):,.12g}"
 
     figures = set(format_values(source, match["figure"]))
     if len(figures) > 1:
@@ -173,18 +150,11 @@ def render_single_figure(match: re.Match[str], results: Mapping[str, Result]) ->
 def render_row(match: re.Match[str], results: Mapping[str, Result]) -> str:
     """Return the part of a table's row from its comment on, with the current figures."""
     source = parse_source(match["source"], results)
-    if source.mode == "target":
-        raise FigureError("A row shows its target in a further cell. Remove the option ;target.")
     old_cells = [cell.strip() for cell in match["cells"].split("|")[:-1]]
     cells = format_values(source, old_cells[0])
-
-    if len(old_cells) == len(cells) + 1:
-        target = find_target(source)
-        sign = old_cells[-1].rstrip("-0123456789,.")
-        cells.append("" if target is None else sign + format_figure(target, old_cells[0]))
     if len(old_cells) != len(cells):
         raise FigureError(f"{match['comment']} gives {len(cells)} figures, but {len(old_cells)} cells follow it.")
-    return match["comment"] + " ".join(f"{cell} |" if cell else "|" for cell in cells)
+    return match["comment"] + " ".join(f"{cell} |" for cell in cells)
 
 
 def render_line(line: str, results: Mapping[str, Result]) -> str:

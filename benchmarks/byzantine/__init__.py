@@ -1,1 +1,1 @@
-"""Resistance to malicious peers."""
+"""Hostile input."""

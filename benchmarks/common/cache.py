@@ -1,24 +1,37 @@
 """Cache the results of long runs, so that an interrupted benchmark resumes where it stopped.
 
 Each run is stored as `benchmarks/results/FOLDER/NAME.json`, together with the inputs that it depends on. A stored run
-is reused only if its inputs are unchanged.
+is reused only if its inputs are unchanged. The code is not among the inputs, so each run records its commit.
+
+`--rerun` repeats the runs that began before the command did. For several commands to share their new runs, first
+`export SPIKEMESH_RERUN_BEFORE=$(date -u +%FT%T)`. They may run at the same time.
 """
 
 from __future__ import annotations
 
 import argparse
 import datetime
+import fcntl
 import json
+import os
+import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.report import RESULTS
+from benchmarks.common.report import RESULTS, describe_commit, run_commits
 from spikemesh.lm.train import TrainConfig
 from spikemesh.utils.hardware import detect_hardware
 
 Rerun = Sequence[str] | None
 """Substrings of the names of cached runs to measure again. An empty sequence selects all, and None selects none."""
+
+
+def _format_now() -> str:
+    return datetime.datetime.now(datetime.UTC).isoformat()
+
+
+RERUN_BEFORE = os.environ.setdefault("SPIKEMESH_RERUN_BEFORE", _format_now())
 
 
 def add_rerun_option(parser: argparse.ArgumentParser) -> None:
@@ -45,14 +58,22 @@ def load_or_measure(
     folder: str, name: str, inputs: dict[str, Any], measure: Callable[[], dict[str, Any]], *, rerun: Rerun
 ) -> dict[str, Any]:
     """Return a cached run, or call `measure` and cache its result. The cache is written even without `--commit`."""
-    must_rerun = rerun is not None and (not rerun or any(part in name for part in rerun))
-    if not must_rerun and (cached := load_cached(folder, name, inputs)) is not None:
-        return cached
-    today = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d")
-    result = {"inputs": inputs, "date": today, "cpu": detect_hardware().cpu, **measure()}
+    is_selected = rerun is not None and (not rerun or any(part in name for part in rerun))
     path = _get_path(folder, name)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(result, indent=1) + "\n")
+    with Path(tempfile.gettempdir(), f"spikemesh-{os.getuid()}-{folder}-{path.stem}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another process may be measuring this run.
+        result = load_cached(folder, name, inputs)
+        if result is None or (is_selected and result["date"] < RERUN_BEFORE):
+            result = {
+                "inputs": inputs,
+                "date": _format_now(),
+                "commit": describe_commit(),
+                "cpu": detect_hardware().cpu,
+            }
+            result |= measure()
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(json.dumps(result, indent=1) + "\n")
+    run_commits.add(result["commit"])
     return result
 
 

@@ -13,19 +13,6 @@ Split = Literal["train", "valid", "test"]
 
 
 @dataclass(frozen=True)
-class WikiText:
-    """Tokenized WikiText-2, as three text files in `folder`."""
-
-    folder: Path
-    SHA256_PREFIXES: ClassVar = {"train": "9e9fa1ad55b1c2c9", "valid": "f0737ed31fc13290", "test": "d790b833ef8cf03a"}
-
-    def read(self, split: Split) -> list[bytes]:
-        """Return a split as one document. Raise `ValueError` if its file is missing or holds other text."""
-        names = f"{split}.txt", f"{split}.txt.gz", f"wiki.{split}.tokens"
-        return [_read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "wikitext-2-v1")]
-
-
-@dataclass(frozen=True)
 class Books:
     """Children's books from Project Gutenberg, as JSON lines with one chapter each, in random order."""
 
@@ -56,7 +43,7 @@ class Stories:
 
 def _read_known_file(folder: Path, names: tuple[str, ...], sha256_prefix: str, source: str) -> bytes:
     """Read and unpack the first of `names` that exists, and check its hash."""
-    advice = "docs/how-to/wikitext.md describes the data"
+    advice = "docs/design/ladder.md describes the data"
     if not folder.is_dir():
         raise ValueError(f"there is no folder {folder.resolve()}. Pass the folder with the splits of {source}")
     path = next((folder / name for name in names if (folder / name).is_file()), None)

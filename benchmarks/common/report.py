@@ -1,26 +1,28 @@
-"""Print benchmark results as JSON lines, check them against their targets, and save them.
+"""Print benchmark results as JSON lines, and save them.
 
     report = Report(__file__, __doc__)
-    report.at_most("wire.bytes", 0.23, "bytes per parameter", target=0.24, note="fp32: 4")
+    report.record("wire.bytes", 0.23, "bytes per parameter", note="fp32: 4")
     return report.finish()
 
-Each line has the fields `name`, `value`, `unit`, `target`, `holds` and `note`. The note gives the conditions of the
-measurement or the baseline of a comparison. A result without a target has `"target": null` and always holds. A median
-also has `spread`, the minimum and maximum of its samples. A benchmark that runs once per instruction set adds `set`.
+Each line has the fields `name`, `value`, `unit` and `note`. The note gives the conditions of the measurement or the
+baseline of a comparison. A median also has `spread`, the minimum and maximum of its samples. A check that passes or
+fails also has `target` and `holds`.
 
-With `--commit`, the lines are saved with the command, the date and the hardware in
-`benchmarks/results/NAME[.VARIANT].json`.
+With `--commit`, the lines are saved in `benchmarks/results/NAME[.VARIANT].json`, with the command, the date, the
+hardware and the `commit` at which the command ran. `run_commits` lists the commits that measured its cached runs.
 """
 
 from __future__ import annotations
 
 import argparse
 import datetime
+import functools
 import importlib.metadata
 import json
 import statistics
+import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +35,21 @@ from spikemesh.utils.hardware import detect_hardware
 from spikemesh.utils.progress import SILENT, Progress
 
 RESULTS = ROOT / "benchmarks" / "results"
+
+run_commits: set[str] = set()
+"""The commits that measured the cached runs which this process has used since its report began."""
+
+
+@functools.cache
+def describe_commit() -> str:
+    """Return the commit of this checkout, with "-dirty" if the product's code has uncommitted changes."""
+    git = functools.partial(subprocess.check_output, cwd=ROOT, text=True, stderr=subprocess.DEVNULL)
+    try:
+        commit = git(["git", "rev-parse", "--short=8", "HEAD"]).strip()
+        changes = git(["git", "--no-optional-locks", "status", "--porcelain", "--", "src", "runtime"])
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+    return f"{commit}-dirty" if changes else commit
 
 
 @dataclass(frozen=True)
@@ -61,9 +78,7 @@ class Report:
         description: The text of `--help`, used when there is no `parser`.
         parser: A parser with the benchmark's own options. The report adds `--commit` and parses the command line.
         arguments: The command-line arguments. Defaults to `sys.argv[1:]`.
-        instruction_set: The instruction set that the benchmark and its baselines are limited to.
-        limits: The environment variables that enforce this limit.
-        silent: Whether to omit progress lines, as in a process that only starts other processes.
+        silent: Whether to omit progress lines.
     """
 
     def __init__(
@@ -73,8 +88,6 @@ class Report:
         *,
         parser: argparse.ArgumentParser | None = None,
         arguments: Sequence[str] | None = None,
-        instruction_set: str | None = None,
-        limits: Mapping[str, str] | None = None,
         silent: bool = False,
     ) -> None:
         parser = parser or argparse.ArgumentParser(description=description)
@@ -82,11 +95,11 @@ class Report:
         self._script = Path(script).stem
         parser.prog = f"python -m benchmarks {self._script}"
         parser.formatter_class = argparse.RawDescriptionHelpFormatter
-        self.instruction_set = instruction_set
-        self._limits = dict(limits or {})
         self._arguments = list(sys.argv[1:] if arguments is None else arguments)
         self.lines: list[dict[str, object]] = []
         self.arguments = parser.parse_args(self._arguments)
+        describe_commit()  # The checkout may change while the benchmark runs.
+        run_commits.clear()
         self._stack = ExitStack()
         self._progress: Progress = SILENT if silent else self._stack.enter_context(show_progress_lines())
         self.begin(f"{self._script}, first result")
@@ -99,12 +112,9 @@ class Report:
         """Report a value that must not exceed `target`. None means that there is no target."""
         self._add(name, value, unit, target, target is None or value <= target, note)
 
-    def at_least(
-        self, name: str, value: float | Spread, unit: str, *, target: float | None, note: str, unless: bool = False
-    ) -> None:
-        """Report a value that must reach `target`. `unless` waives the target if an alternative condition is met."""
-        median = value.median if isinstance(value, Spread) else value
-        self._add(name, value, unit, target, target is None or unless or median >= target, note)
+    def at_least(self, name: str, value: float, unit: str, *, target: float | None, note: str) -> None:
+        """Report a value that must reach `target`."""
+        self._add(name, value, unit, target, target is None or value >= target, note)
 
     def record(self, name: str, value: float | str | Spread, unit: str, *, note: str) -> None:
         """Report a value that has no target."""
@@ -118,20 +128,19 @@ class Report:
         self._stack.close()
         if self.arguments.commit:
             RESULTS.mkdir(exist_ok=True)
-            name = ".".join(filter(None, (self._script, variant, self.instruction_set)))
+            name = ".".join(filter(None, (self._script, variant)))
             (RESULTS / f"{name}.json").write_text(json.dumps(self._build_document(), indent=1) + "\n")
-        return 0 if all(line["holds"] for line in self.lines) else 1
+        return 0 if all(line.get("holds", True) for line in self.lines) else 1
 
     def _add(
         self, name: str, value: float | str | Spread, unit: str, target: float | None, holds: bool, note: str
     ) -> None:
         median = value.median if isinstance(value, Spread) else value
-        line: dict[str, object] = {"name": name, "value": _round_value(median), "unit": unit}
-        line |= {"target": target, "holds": bool(holds), "note": note}
+        line: dict[str, object] = {"name": name, "value": _round_value(median), "unit": unit, "note": note}
+        if target is not None:
+            line |= {"target": target, "holds": bool(holds)}
         if isinstance(value, Spread):
             line["spread"] = [_round_value(value.minimum), _round_value(value.maximum)]
-        if self.instruction_set is not None:
-            line["set"] = self.instruction_set
         self.lines.append(line)
         print(json.dumps(line), flush=True)
         self.begin(f"{self._script}, the result after {name}")
@@ -140,10 +149,24 @@ class Report:
         return {
             "command": " ".join(("python -m benchmarks", self._script, *self._arguments)),
             "date": datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d"),
-            **({} if self.instruction_set is None else {"set": self.instruction_set, "limits": self._limits}),
+            "commit": describe_commit(),
+            **({"run_commits": sorted(run_commits)} if run_commits else {}),
             "hardware": msgspec.to_builtins(detect_hardware()) | {"numpy": importlib.metadata.version("numpy")},
             "results": self.lines,
         }
+
+
+def run_parts(script: str, parser: argparse.ArgumentParser, parts: Mapping[str, Callable[[Report], None]]) -> int:
+    """Run the parts that `--part` selects, each with a result file of its own, and return the exit code."""
+    parser.add_argument("--part", choices=parts, action="append", help="run only this part; can be repeated")
+    parser.prog = f"python -m benchmarks {Path(script).stem}"
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    exit_code = 0
+    for name in parser.parse_known_args()[0].part or parts:
+        report = Report(script, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
+        parts[name](report)
+        exit_code |= report.finish(name)
+    return exit_code
 
 
 def _round_value(value: float | str) -> float | str:

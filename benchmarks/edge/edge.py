@@ -2,8 +2,6 @@
 
     bandwidth   Compare the weight bytes that `1b` reads per second with one core's sequential read bandwidth.
     shipped     Measure the shipped model's loss, size, memory and speed.
-    arm         Compare its loss on ARM, under qemu, with that in torch. Emulation is slow, so consider `--test-bytes`.
-    chromium    The same for WebAssembly in Chromium.
     fuzzing     Feed the runtime a million mutated model files, under AddressSanitizer and UBSan.
 
 The timings need an idle machine. The runtime reads test text one token at a time and computes all logits, without
@@ -20,26 +18,12 @@ import torch
 from benchmarks import ROOT
 from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.arm import report_arm
 from benchmarks.edge.parts.bandwidth import report_bandwidth
-from benchmarks.edge.parts.chromium import report_chromium
 from benchmarks.edge.parts.fuzzing import report_fuzzing
 from benchmarks.edge.parts.shipped import report_shipped
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 
 FOLDER = ROOT / "build" / "edge"
-
-
-def read_test_stories(arguments: argparse.Namespace) -> list[bytes]:
-    """Return the test split's stories, cut off after `--test-bytes` in all."""
-    stories = Stories(arguments.stories).read("test")
-    num_bytes_left = arguments.test_bytes or sum(map(len, stories))
-    documents = []
-    for story in stories:
-        if num_bytes_left > 0:
-            documents.append(story[:num_bytes_left])
-        num_bytes_left -= len(story)
-    return documents
 
 
 def run_bandwidth(report: Report) -> None:
@@ -50,23 +34,13 @@ def run_bandwidth(report: Report) -> None:
 
 def run_shipped(report: Report) -> None:
     arguments = report.arguments
-    documents = read_test_stories(arguments)
+    documents = Stories(arguments.stories).read("test")
     report_shipped(report, arguments.model, documents, FOLDER, num_turns=arguments.turns)
-
-
-def run_arm(report: Report) -> None:
-    report_arm(report, report.arguments.model, read_test_stories(report.arguments))
-
-
-def run_chromium(report: Report) -> None:
-    report_chromium(report, report.arguments.model, read_test_stories(report.arguments))
 
 
 PARTS = {
     "bandwidth": run_bandwidth,
     "shipped": run_shipped,
-    "arm": run_arm,
-    "chromium": run_chromium,
     "fuzzing": report_fuzzing,
 }
 
@@ -76,7 +50,6 @@ def main() -> int:
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
     parser.add_argument("--model", type=Path, default=SHIPPED_FILE, help="a file to use instead of the shipped one")
-    parser.add_argument("--test-bytes", type=int, help="score only the start of the test split")
     parser.add_argument("--turns", type=int, default=100, help="repeats of each timing; default: 100")
     report = Report(__file__, parser=parser)
     try:

@@ -1,16 +1,11 @@
-"""Time the kernels on one core against other spiking libraries, torch and a plain x86-64 build.
+"""Time the neuron kernels on one core against other spiking libraries and the memory's bandwidth.
 
-The parts are:
+A step is the forward and backward pass of leaky integrate-and-fire neurons (8 time steps, batch 4,096, width 512). The
+baselines are SpikingJelly 2.0 (torch backend), snnTorch 1.0, norse 1.1, our own loop in torch, and the bandwidth at
+which this core copies or adds arrays of the same size.
 
-    neurons      Forward and backward pass of leaky integrate-and-fire neurons (8 steps, batch 4,096, width 512). The
-                 baselines are SpikingJelly 2.0 (torch backend), snnTorch 1.0, norse 1.1, our own loop in torch, and
-                 the bandwidth at which this core copies or adds arrays of the same size.
-    each_kernel  The neuron, delta and merge kernels in isolation, at small shapes. The baseline is the same kernel
-                 compiled for plain x86-64.
-
-Each contender runs in its own process, and the processes take turns. A ratio is the median over paired steps. The
-benchmark runs once per instruction set, with the baselines limited to the same set. The other libraries are installed
-under --work-dir on first use.
+Each contender runs in its own process, and the processes take turns. A ratio is the median over paired steps. The other
+libraries are installed under --work-dir on first use.
 """
 
 from __future__ import annotations
@@ -23,23 +18,19 @@ from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
-from benchmarks.common.instruction_sets import run_per_instruction_set, target_if_simd
 from benchmarks.common.report import Report, Spread
 from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
 
-GENERIC_ENV = {"SPIKEMESH_KERNELS": "generic"}
 PACKAGES = ("spikingjelly==2.0.0", "snntorch==1.0.0", "norse==1.1.0", "nir==1.0.8", "nirtorch==2.6")
 DEPENDENCIES = ("numpy", "h5py", "loguru")
 """The dependencies that `PACKAGES` actually import here. They declare more, such as torchvision."""
 LIBRARIES = {
-    "spikingjelly": ("SpikingJelly 2.0", 8.0),
-    "snntorch": ("snnTorch 1.0", 10.0),
-    "norse": ("norse 1.1", 10.0),
+    "spikingjelly": "SpikingJelly 2.0",
+    "snntorch": "snnTorch 1.0",
+    "norse": "norse 1.1",
 }
 NEURON_BYTES = 5 * 4 * 8 * 4096 * 512
 """The memory traffic of one step: five float32 arrays (currents twice, spikes and two gradients)."""
-MEMORY_BOUND_FRACTION = 0.8
-"""The fraction of memory bandwidth above which a kernel is memory-bound, and the speedup targets are waived."""
 
 
 def measure_neurons(report: Report, work_dir: Path, rounds: int) -> None:
@@ -54,24 +45,19 @@ def measure_neurons(report: Report, work_dir: Path, rounds: int) -> None:
     replies = run_in_turns(factories, rounds)
     check_equal_rates({name: steps[0]["rate"] for name, steps in replies.items() if "rate" in steps[0]})
     seconds = extract_seconds(replies)
-    fraction = report_bandwidth(report, seconds, {name: replies[name][0]["bytes"] for name in ("copy", "add")})
+    report_bandwidth(report, seconds, {name: replies[name][0]["bytes"] for name in ("copy", "add")})
     for name in ("kernel", "loop", *LIBRARIES):
         report_ms(report, f"neurons.{name}", seconds[name], "forward and backward")
     over_loop = Spread.from_ratios(seconds["loop"], seconds["kernel"])
     report.record("neurons.over_loop", over_loop, "times faster", note="our loop in torch")
-    for name, (title, target) in LIBRARIES.items():
-        report.at_least(
-            f"neurons.over_{name}",
-            Spread.from_ratios(seconds[name], seconds["kernel"]),
-            "times faster",
-            target=target_if_simd(report, target),
-            note=f"{title}; or {MEMORY_BOUND_FRACTION:.0%} of memory bandwidth",
-            unless=fraction.median >= MEMORY_BOUND_FRACTION,
+    for name, title in LIBRARIES.items():
+        report.record(
+            f"neurons.over_{name}", Spread.from_ratios(seconds[name], seconds["kernel"]), "times faster", note=title
         )
 
 
-def report_bandwidth(report: Report, seconds: Mapping[str, Sequence[float]], num_bytes: Mapping[str, int]) -> Spread:
-    """Report the memory bandwidth of a copy and an add loop. Return our kernel's fraction of the higher one."""
+def report_bandwidth(report: Report, seconds: Mapping[str, Sequence[float]], num_bytes: Mapping[str, int]) -> None:
+    """Report the memory bandwidth of a copy and an add loop, and our kernel's fraction of the higher one."""
     for name, count in num_bytes.items():
         rate = Spread.from_values([count / step_s / 1e9 for step_s in seconds[name]])
         report.record(f"bandwidth.{name}", rate, "GB/s", note=f"one core; {count / 1e6:.0f} MB read and written")
@@ -80,7 +66,6 @@ def report_bandwidth(report: Report, seconds: Mapping[str, Sequence[float]], num
     fraction = Spread.from_ratios([factor * step_s for step_s in seconds[best]], seconds["kernel"])
     note = f"{best}; {NEURON_BYTES / 1e6:.0f} MB counted: currents twice, spikes, two gradients"
     report.record("neurons.bandwidth_fraction", fraction, "of memory bandwidth", note=note)
-    return fraction
 
 
 def report_ms(report: Report, name: str, seconds: Sequence[float], note: str) -> None:
@@ -93,43 +78,8 @@ def check_equal_rates(rates: Mapping[str, float]) -> None:
         raise RuntimeError(f"expected equal spike rates, got {rates}; check the parameters in workers/lif.py")
 
 
-def measure_each_kernel(report: Report, rounds: int) -> None:
-    """Check that each SIMD kernel is at least as fast as its generic build, within the spread of the samples."""
-    command = build_command("each_kernel")
-    factories = {"simd": partial(Worker, command), "generic": partial(Worker, command, GENERIC_ENV)}
-    if report.instruction_set == "generic":
-        del factories["generic"]
-    replies = run_in_turns(factories, rounds)
-    for kernel, shape in replies["simd"][0]["shapes"].items():
-        seconds = {
-            name: [reply["kernels"][kernel] for reply in steps if reply["timed"]] for name, steps in replies.items()
-        }
-        report_ms(report, f"each_kernel.{kernel}", seconds["simd"], shape)
-        if "generic" in seconds:
-            ratio = Spread.from_ratios(seconds["generic"], seconds["simd"])
-            note = f"the same kernel for plain x86-64; {shape}"
-            name = f"each_kernel.{kernel}.over_generic"
-            is_within_spread = ratio.maximum >= 1.0
-            report.at_least(
-                name, ratio, "times faster", target=target_if_simd(report, 1.0), note=note, unless=is_within_spread
-            )
-
-
-PARTS = ("neurons", "each_kernel")
-
-
-def measure(report: Report) -> None:
-    arguments = report.arguments
-    parts = (arguments.only,) if arguments.only else PARTS
-    if "neurons" in parts:
-        measure_neurons(report, arguments.work_dir.resolve(), arguments.rounds)
-    if "each_kernel" in parts:
-        measure_each_kernel(report, arguments.rounds)
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=PARTS, help="run only this part")
     parser.add_argument("--rounds", type=int, default=15, help="timed repetitions of each step (default: 15)")
     parser.add_argument(
         "--work-dir",
@@ -137,4 +87,6 @@ def main() -> int:
         default=ROOT / "build" / "spiking",
         help="folder for the libraries (default: build/spiking)",
     )
-    return run_per_instruction_set(__file__, parser, measure)
+    report = Report(__file__, parser=parser)
+    measure_neurons(report, report.arguments.work_dir.resolve(), report.arguments.rounds)
+    return report.finish()

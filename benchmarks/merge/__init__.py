@@ -1,1 +1,1 @@
-"""Speed and correctness of checkpoint merging."""
+"""Speed of checkpoint merging."""

@@ -1,63 +1,74 @@
-"""Train and run the `1b` preset: speed, GPU memory, and a swarm of real processes.
+"""Train and run the presets `1b` and `10b` on a CPU, and compare memory and disk with the planner's estimates.
 
-The benchmark has three parts, and saves each as its own result file:
+    device      GPU memory of `1b` at 8 x 512 tokens, from counting live tensors on torch's `meta` device.
+    device_10b  The same for `10b` at 1 x 512 tokens.
+    1b          A volunteer trains three rounds and is killed once, a second node follows, and its model is exported.
+    10b         The same with `10b`.
+    swarm       Two volunteers of `1b`, one of them killed, and a late peer that does not train, against `nano`.
 
-    speed       The time of a matrix product, of a training step and of generation, on one core. 3 minutes.
-    device      GPU memory at 8 x 512 tokens, from counting live tensors on the `meta` device. 3 minutes.
-    swarm       Two volunteers, one of them killed, and a late peer that does not train. About 40 minutes.
-
-`swarm` needs 20 GB of memory, 25 GB of disk and the Debian package `anarchism`. No part runs on a GPU: use
-`spikemesh doctor --bench` for that. With `--preset`, a smaller model can check that the benchmark works.
-`ten_billion` measures the memory, the folder and the model files of one volunteer.
+The last three need Linux, the Debian package `anarchism`, and up to 20 GB of memory and 45 GB of disk. No part runs on
+a GPU: use `spikemesh doctor --bench` for that. With `--preset`, a smaller model can check that the benchmark works.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
-import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
-from benchmarks.common.report import Report
-from benchmarks.model.support.billion_speed import measure_speed
+from benchmarks.common.report import Report, run_parts
 from benchmarks.model.support.billion_swarm import measure_swarm
-from benchmarks.model.support.device_memory import report_device_memory
+from benchmarks.model.support.billion_worker import Experiment
+from benchmarks.model.support.processes import report_estimate
 from spikemesh.lm.plan.size import estimate_size
 from spikemesh.lm.presets import load_preset
+from spikemesh.lm.train import DevicePlan
+from spikemesh.lm.train.memory import estimate_device_bytes
 from spikemesh.utils.files.capacity import check_space
-
-PARTS = "speed", "device", "swarm"
-
-
-def run_part(report: Report, part: str) -> None:
-    preset = report.arguments.preset
-    if part == "speed":
-        measure_speed(report, preset)
-    elif part == "device":
-        report_device_memory(report, preset, micro_batch=8, target_bytes=8e9)
-    else:
-        run_swarm(report, preset)
+from testbed.memory_counter import count_peak_bytes
 
 
-def run_swarm(report: Report, preset: str) -> None:
-    needed_bytes = 4 * estimate_size(load_preset(preset)).folder_bytes
-    check_space(Path(tempfile.gettempdir()), needed_bytes)
-    root = Path(tempfile.mkdtemp(prefix="billion-"))
-    print(f"working in {root}, which is kept if the benchmark fails", file=sys.stderr)
-    measure_swarm(report, root, preset, report.arguments.rounds)
-    shutil.rmtree(root)
+def run_device(report: Report, preset: str, micro_batch: int) -> None:
+    """Report the peak of a step on `micro_batch` x 512 tokens, with and without checkpointing, and its estimate."""
+    overrides = {"train.batch_size": micro_batch, "train.seq_len": 512}
+    family, train_config, _ = load_preset(report.arguments.preset or preset, overrides)
+    for name, checkpointing in (("memory", False), ("memory.checkpointing", True)):
+        plan = DevicePlan(device="meta", precision="fp16", micro_batch=micro_batch, checkpointing=checkpointing)
+        peak_bytes = count_peak_bytes(family, train_config, plan)
+        report.record(
+            name, peak_bytes, "bytes", note=f"{micro_batch} x 512 tokens, plain torch; {plan}; not a real GPU"
+        )
+        report_estimate(report, name, peak_bytes, estimate_device_bytes(family, train_config, plan))
+
+
+def run_worker(report: Report, preset: str, weight_formats: list[str]) -> None:
+    with tempfile.TemporaryDirectory(prefix="billion-") as root:
+        experiment = Experiment(report, Path(root), report.arguments.preset or preset)
+        experiment.measure_init()
+        experiment.measure_run()
+        files = {name: experiment.measure_file(name) for name in weight_formats}
+        experiment.measure_loss(files["int4"])
+
+
+def run_swarm(report: Report) -> None:
+    preset = report.arguments.preset or "1b"
+    with tempfile.TemporaryDirectory(prefix="billion-") as root:
+        check_space(Path(root), 4 * estimate_size(load_preset(preset)).folder_bytes)
+        measure_swarm(report, Path(root), preset, report.arguments.rounds)
+
+
+PARTS = {
+    "device": partial(run_device, preset="1b", micro_batch=8),
+    "device_10b": partial(run_device, preset="10b", micro_batch=1),
+    "1b": partial(run_worker, preset="1b", weight_formats=["float", "int8", "int4"]),
+    "10b": partial(run_worker, preset="10b", weight_formats=["int4"]),
+    "swarm": run_swarm,
+}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--part", choices=PARTS, help="run only this part")
-    parser.add_argument("--preset", default="1b", help="default: 1b")
+    parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
     parser.add_argument("--rounds", type=int, default=6, help="the swarm's budget, per volunteer (default: 6)")
-    only = parser.parse_known_args()[0].part
-    code = 0
-    for part in (only,) if only else PARTS:
-        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
-        run_part(report, part)
-        code |= report.finish(part)
-    return code
+    return run_parts(__file__, parser, PARTS)

@@ -3,10 +3,8 @@
     tune      Tune both models on the books, with ten trials of four minutes each (90 CPU minutes).
     rungs     Train both for 15 and for 60 minutes, and report the compute multiplier (three CPU hours).
     ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time (75 minutes).
-    presets   Try learning rates and context lengths on narrow versions of the large presets (three CPU hours).
     llama     Time the one-hour model against a transformer of equal loss in llama.cpp, which the first run compiles.
               If llama-bench is on the PATH, it checks our timer. It must be a native build too.
-    tokens    Measure the bytes per token on the books, for each preset's size of the vocabulary.
 
 A part first does what is missing of the parts that it builds on. Each run uses one thread and counts CPU time. Give
 it a core of its own, and tune on one kind of CPU. `llama` is most precise on an idle machine.
@@ -19,9 +17,9 @@ from __future__ import annotations
 
 import argparse
 import shutil
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple, get_args
+from typing import get_args
 
 from benchmarks import ROOT
 from benchmarks.common.cache import add_rerun_option
@@ -31,50 +29,23 @@ from benchmarks.model.ladder_parts.curves import Rung, estimate_cpu_s, plot_curv
 from benchmarks.model.ladder_parts.lab import BPB, Lab, Result, prepare_process
 from benchmarks.model.ladder_parts.recipes import RUNGS_S, SPIKING, TRANSFORMER, Recipe
 from benchmarks.model.ladder_parts.speed import report_against_llama_cpp
-from benchmarks.model.ladder_parts.studies import list_ablations, list_contexts, list_learning_rates
+from benchmarks.model.ladder_parts.studies import list_ablations
 from benchmarks.model.ladder_parts.training import time_steps
 from benchmarks.model.ladder_parts.tuning import find_best, tune
-from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.presets import PRESET_NAMES, load_preset
-from spikemesh.models.spiking.family import SpikingFamily
-from spikemesh.models.spiking.model import ModelConfig
 from spikemesh.utils.system.process import usable_cores
 
 STEP_REPEATS = 25
 
 
-class EarlierRun(NamedTuple):
-    """A one-hour run of code that is gone. docs/design/ladder.md says how its steps were timed.
-
-    Attributes:
-        loss: The test loss, in bits per byte.
-        step_ratio: The duration of its step, over that of the spiking model's middle rung.
-    """
-
-    commit: str
-    loss: float
-    num_steps: int
-    step_ratio: float
-
-    def to_rung(self, middle_step_s: float) -> Rung:
-        return Rung(self.num_steps * self.step_ratio * middle_step_s, self.loss)
-
-
-VERSION_2 = EarlierRun("fa885a8b", loss=1.468, num_steps=8781, step_ratio=0.812)
-OLD_BLOCK = EarlierRun("112272e2", loss=1.4128, num_steps=5773, step_ratio=2.355)
-"""The top rung of the block with fast weights, after the same tuning as the current block."""
-
-
 def climb(lab: Lab, start: Recipe) -> dict[Recipe, Result]:
     """Tune a family, and return its run at each rung. All choices use the validation split."""
     _, middle_s, top_s = RUNGS_S
-    measure = cache(lab.measure)  # With --rerun, the lab would train a recipe each time that it is asked for it.
-    tuned = find_best(tune(start, lambda recipe: measure(recipe)["valid"])).recipe
+    tuned = find_best(tune(start, lab.validate)).recipe
     # A short run may prefer another optimizer than a long one, so the middle rung chooses again.
-    chosen = min(tuned, tuned.switch_optimizer(), key=lambda recipe: measure(recipe.scale_to(middle_s))["valid"])
+    chosen = min(tuned, tuned.switch_optimizer(), key=lambda recipe: lab.measure(recipe.scale_to(middle_s))["valid"])
     recipes = tuned, chosen.scale_to(middle_s), chosen.scale_to(top_s)
-    return {recipe: measure(recipe) for recipe in recipes}
+    return {recipe: lab.measure(recipe) for recipe in recipes}
 
 
 def run_tune(report: Report, lab: Lab) -> None:
@@ -97,8 +68,6 @@ def run_rungs(report: Report, lab: Lab) -> None:
         method = "interpolated" if theirs[0].cpu_s <= their_s <= theirs[-1].cpu_s else "extrapolated"
         note = f"the transformer reaches this loss in {their_s:,.0f} s ({method})"
         report.record(f"multiplier.{budget_s}s", rung.cpu_s / their_s, "times the compute", note=note)
-    _, middle, _ = our_runs
-    report_progress(report, ours, theirs, step_s[middle])
     if report.arguments.commit:
         plot_curves({"spiking model": ours, "transformer": theirs}, RESULTS / "ladder.svg")
 
@@ -116,22 +85,6 @@ def report_curve(report: Report, runs: dict[Recipe, Result], step_s: dict[Recipe
     return curve
 
 
-def report_progress(report: Report, ours: list[Rung], theirs: list[Rung], middle_step_s: float) -> None:
-    """Compare the spiking model with its earlier versions."""
-    for name, run, target in (("version2", VERSION_2, 0.55), ("old_block", OLD_BLOCK, 0.8)):
-        earlier = run.to_rung(middle_step_s)
-        share = estimate_cpu_s(ours, earlier.loss) / earlier.cpu_s
-        note = f"a recorded run of {run.commit} reached {earlier.loss} bpb in {earlier.cpu_s:,.0f} s"
-        report.at_most(f"{name}.compute_share", share, "fraction", target=target, note=note)
-
-    old_top = OLD_BLOCK.to_rung(middle_step_s)
-    old_multiplier = old_top.cpu_s / estimate_cpu_s(theirs, old_top.loss)
-    multiplier = ours[-1].cpu_s / estimate_cpu_s(theirs, ours[-1].loss)
-    report.record("old_block.multiplier", old_multiplier, "times the compute", note="at the top rung")
-    note = "the current multiplier over that one"
-    report.at_most("old_block.multiplier_share", multiplier / old_multiplier, "fraction", target=0.6, note=note)
-
-
 def run_ablation(report: Report, lab: Lab) -> None:
     runs = climb(lab, TRANSFORMER)
     curve = [Rung(recipe.cpu_s, result["valid"]) for recipe, result in runs.items()]
@@ -143,12 +96,6 @@ def run_ablation(report: Report, lab: Lab) -> None:
         cost = estimate_cpu_s(curve, previous_loss) / estimate_cpu_s(curve, loss)
         report.record(f"{name}.cost", cost, "times the compute", note="its change in loss, on the transformer's curve")
         previous_loss = loss
-
-
-def run_presets(report: Report, lab: Lab) -> None:
-    # The studies share a run, which two jobs must not train at the same time.
-    report_losses(report, lab, list_learning_rates())
-    report_losses(report, lab, list_contexts())
 
 
 def report_losses(report: Report, lab: Lab, recipes: dict[str, Recipe]) -> dict[str, float]:
@@ -174,22 +121,11 @@ def run_llama(report: Report, lab: Lab) -> None:
     )
 
 
-def run_tokens(report: Report, lab: Lab) -> None:
-    train_text = ConcatenatedText(lab.books.read("train"))
-    chapters = lab.books.read("test")
-    for vocab_size in sorted({load_preset(name).model.vocab_size for name in PRESET_NAMES}):
-        tokenizer = add_tokenizer(SpikingFamily(ModelConfig(vocab_size=vocab_size)), train_text).tokenizer
-        bytes_per_token = sum(map(len, chapters)) / sum(len(tokenizer.encode(chapter)) for chapter in chapters)
-        report.record(f"vocabulary{vocab_size}", bytes_per_token, "bytes per token", note="test split")
-
-
 PARTS = {
     "tune": run_tune,
     "rungs": run_rungs,
     "ablation": run_ablation,
-    "presets": run_presets,
     "llama": run_llama,
-    "tokens": run_tokens,
 }
 
 

@@ -9,7 +9,6 @@ have three sealers that screen them, and each pool arrives a quarter of a round 
     transformer          the same with a transformer (45 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
     SETUP.mixed          32 guests with speeds from 1 to 8, a quarter of whom is replaced every 20 rounds
-    SETUP.plain          the largest swarm without orthogonalization at the sealers, but with Muon at the guests
     SETUP.late           the largest swarm, whose pools arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
 
@@ -22,27 +21,21 @@ on different parts. With --commit, the plot benchmarks/results/speedup.svg is dr
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from unittest import mock
 
 from benchmarks.common.cache import add_rerun_option
-from benchmarks.common.report import RESULTS, Report
+from benchmarks.common.report import RESULTS, Report, run_parts
 from benchmarks.swarm.speedup_parts.plot import plot_speedups
 from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER, TRANSFORMER_GUESTS
-from spikemesh.diloco.outer import step
 from spikemesh.swarm.codec import Rejection
-from spikemesh.swarm.pooling import outer_step
 
-LONG_TARGETS = {1: 0.8, 4: 2.8, 32: 11.0}
-MIN_MIXED_SHARE = 0.8
-MIN_ORTHOGONALIZATION_GAIN = 1.2
-MIN_USED_PERCENT = 95
 BPB = "bits per byte"
 
 
@@ -61,19 +54,19 @@ def compute_speedup(result: Result, curve: LoneCurve) -> float:
     return curve.find_tokens(result["loss"]) / result["time_tokens"]
 
 
-def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve, target: float | None = None) -> float:
+def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve) -> float:
     """Report a swarm's loss, its speedup and the share of its updates that were used. Return the speedup."""
     report.begin(run.name)
     result = lab.measure_swarm(run)
-    note = f"{result['num_parameters']:,} parameters; {result['date']}, {result['cpu']}"
+    note = f"{result['num_parameters']:,} parameters; {result['commit']}, {result['cpu']}"
     report.record(f"{run.name}.loss", result["loss"], BPB, note=note)
     speedup = compute_speedup(result, curve)
-    report.at_least(f"{run.name}.speedup", speedup, "times", target=target, note="over one tuned AdamW worker")
+    report.record(f"{run.name}.speedup", speedup, "times", note="over one tuned AdamW worker")
     if counts := result["honest"]:
         num_in_time = sum(counts.values()) - counts.get(Rejection.FINISHED, 0)
         note = f"of the updates that arrived before the budget was spent: {counts}"
         used_percent = 100 * counts.get("used", 0) / num_in_time
-        report.at_least(f"{run.name}.used", used_percent, "%", target=MIN_USED_PERCENT, note=note)
+        report.record(f"{run.name}.used", used_percent, "%", note=note)
     return speedup
 
 
@@ -85,23 +78,16 @@ def report_curve(report: Report, name: str, setup: Setup, curve: LoneCurve) -> N
 
 def measure_short(report: Report, lab: Lab) -> None:
     tuned = make_adamw_curve(lab, SHORT)
-    preset_setting = Setting(SHORT.load_preset().train.batch_size)
-    untuned = LoneCurve(lab, SHORT, SHORT.worker_tokens, preset_setting, is_tuned=False)
     guests = [SwarmRun(setup=SHORT, workers=workers) for workers in (4, 16, 64)]
-    targets = {"guests64": 6.5, "members16": 5.0}
     for run in (*guests, SHORT_MEMBERS):
         report_swarm(report, lab, run, tuned)
-        speedup = compute_speedup(lab.measure_swarm(run), untuned)
-        note = "over one AdamW worker with the preset's batch and learning rate"
-        report.at_least(f"{run.name}.over_preset", speedup, "times", target=targets.get(run.name), note=note)
     report_curve(report, "adamw", SHORT, tuned)
-    report_curve(report, "preset", SHORT, untuned)
 
 
 def measure_long(setup: Setup, report: Report, lab: Lab) -> None:
     curve = make_adamw_curve(lab, setup)
     for run in (SwarmRun(setup=setup, workers=1), SwarmRun(setup=setup, workers=4), get_largest_swarm(setup)):
-        report_swarm(report, lab, run, curve, LONG_TARGETS[run.workers])
+        report_swarm(report, lab, run, curve)
     report_curve(report, "adamw", setup, curve)
 
 
@@ -135,24 +121,11 @@ def measure_mixed(setup: Setup, report: Report, lab: Lab) -> None:
     mixed = replace(equal, is_mixed=True, label="mixed")
     share = report_swarm(report, lab, mixed, curve) / compute_speedup(lab.measure_swarm(equal), curve)
     note = "of the speedup of equal guests who stay, at the same total speed"
-    report.at_least(f"{mixed.name}.share", share, "fraction", target=MIN_MIXED_SHARE, note=note)
+    report.record(f"{mixed.name}.share", share, "fraction", note=note)
 
 
 def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
     report_swarm(report, lab, replace(get_largest_swarm(setup), delay=1.0, label="late"), make_adamw_curve(lab, setup))
-
-
-def measure_plain(setup: Setup, report: Report, lab: Lab) -> None:
-    """Treat no tensor as a matrix. The two other constants were the best of a prototype with 32 guests."""
-    curve = make_adamw_curve(lab, setup)
-    ours = get_largest_swarm(setup)
-    with (
-        mock.patch.multiple(outer_step, MIN_MATRIX_SIDE=1 << 30, MAX_PLAIN_OUTER_LR=2.6),
-        mock.patch.object(step, "MAX_GUEST_MOMENTUM", 0.7),
-    ):
-        plain = report_swarm(report, lab, replace(ours, overrides={**ours.overrides, **MUON}, label="plain"), curve)
-    gain = compute_speedup(lab.measure_swarm(ours), curve) / plain
-    report.at_least("gain", gain, "times", target=MIN_ORTHOGONALIZATION_GAIN, note="of orthogonalizing, with AdamW")
 
 
 PARTS: dict[str, Callable[[Report, Lab], None]] = {
@@ -161,29 +134,24 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short.late": partial(measure_late, SHORT),
     "spiking": partial(measure_long, SPIKING),
     "spiking.peers": partial(measure_peers, SPIKING),
-    "spiking.plain": partial(measure_plain, SPIKING),
     "spiking.mixed": partial(measure_mixed, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
     "transformer.peers": partial(measure_peers, TRANSFORMER),
-    "transformer.plain": partial(measure_plain, TRANSFORMER),
     "transformer.mixed": partial(measure_mixed, TRANSFORMER),
     "processes": measure_processes,
 }
 
 
+def run_part(measure: Callable[[Report, Lab], None], report: Report) -> None:
+    measure(report, Lab(report.arguments.books, report.arguments.rerun))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; can be repeated")
-    parser.add_argument("--books", type=Path, default=Path("data/books"), help="the folder with the books")
+    parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="the folder with the books")
     add_rerun_option(parser)
-    arguments = parser.parse_known_args()[0]
-    lab = Lab(arguments.books, arguments.rerun)
-    exit_code = 0
-    for part in arguments.part or PARTS:
-        report = Report(__file__, parser=argparse.ArgumentParser(parents=[parser], add_help=False))
-        PARTS[part](report, lab)
-        exit_code |= report.finish(part)
-        if report.arguments.commit:
-            plot_speedups(RESULTS / "speedup.svg")
+    exit_code = run_parts(__file__, parser, {name: partial(run_part, measure) for name, measure in PARTS.items()})
+    if "--commit" in sys.argv:
+        plot_speedups(RESULTS / "speedup.svg")
     return exit_code

@@ -1,18 +1,8 @@
 """A minimal iroh relay for tests, which forwards encrypted datagrams between its clients.
 
-`python -m testbed.network.relay HOST:PORT [IP=SECONDS ...]` starts it and prints its URL. Port 0 picks a free port. Each
-further argument makes the relay seem that far from one client. It implements the relay protocol of iroh 1 over plain
-HTTP and has no limits, so do not use it in production.
-
-A client opens a WebSocket on /relay and proves that it holds its key. Each frame starts with a type byte:
-
-    0      challenge: 16 random bytes for the client to sign
-    1      proof: key, 64, signature
-    2      welcome
-    4, 5   one or several datagrams to a key
-    6, 7   one or several datagrams from a key
-    8      a key that had sent datagrams has disconnected
-    9, 10  ping and pong, 8 bytes each
+`python -m testbed.network.relay HOST:PORT [IP=SECONDS ...]` starts it and prints its URL. Port 0 picks a free port.
+Each further argument makes the relay seem that far from one client. It implements the relay protocol of iroh 1 over
+plain HTTP and has no limits, so do not use it in production.
 """
 
 from __future__ import annotations

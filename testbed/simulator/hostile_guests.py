@@ -13,7 +13,6 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.swarm.codec import (
     BlobPart,
     GetBlob,
-    GetGenesis,
     GetPartHashes,
     Message,
     PartHashes,
@@ -84,11 +83,3 @@ async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
     while True:
         await _ask(transport, victim, request)
         await asyncio.sleep(1.0)
-
-
-async def hold_connection(swarm: PublicSwarm, victim: PeerAddress, period_s: float) -> None:
-    """Keep a connection open under a key of its own, and open it again whenever it is closed."""
-    transport = await connect(swarm)
-    while True:
-        await asyncio.sleep(period_s * swarm.rng.uniform(0.5, 1.5))
-        await _ask(transport, victim, GetGenesis(run_id=swarm.run_id))

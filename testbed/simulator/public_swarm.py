@@ -5,7 +5,7 @@ node's limits that are given in bytes. Three things do not shrink with the model
 
 - A node requests four parts of 1 MiB from a peer at once. They share the link and so arrive together. Here, one request
   for a part of 4 MiB stands for them, and has their timeout.
-- The small model of `10b` has two chunks, not 10,516. A node that needs chunks downloads that many stand-ins of the
+- The small model of `10b` has two chunks, not 10,386. A node that needs chunks downloads that many stand-ins of the
   real size, which every node has that has caught up. It then gets the two chunks for free.
 - A page of the history is as large as in the real run. Its download is one such stand-in.
 """
@@ -49,7 +49,7 @@ from testbed.simulator.fixtures import ADMIN_KEY, make_identity, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 
 SCALE = 8192
-NUM_PARAMETERS = 689_178_380
+NUM_PARAMETERS = 680_617_740
 CHUNK_BYTES = 336_000
 LINK_BYTES_PER_S = 50e6 / 8
 SERVER_LINK = Link(100, 100)

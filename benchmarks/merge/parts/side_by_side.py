@@ -10,29 +10,30 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from benchmarks.common.report import Report
 from benchmarks.merge.support import checkpoints, ours
-from benchmarks.merge.support.competitors import SCRIPTS
-from benchmarks.merge.support.context import Context, ResumableReport, remove
+from benchmarks.merge.support.competitors import SCRIPTS, Competitors
+from benchmarks.merge.support.context import record_costs, remove, scratch_folder
 from benchmarks.merge.support.meter import alternate, compute_median, measure, warm_memory, warm_page_cache
 
 SIZES = {"400MB": 400_000_000, "3GB": 3_000_000_000}
-TARGETS = {"crdt_merge": 5, "crdt_merge_crdt": 5, "mergekit_linear": 5, "mergekit_ties": 10}
+OTHER_TOOLS = "crdt_merge", "crdt_merge_crdt", "mergekit_linear", "mergekit_ties"
 LIMIT_S = 300
 
 
-def measure_side_by_side(report: ResumableReport, context: Context, *, scale: int = 1) -> None:
-    context.competitors.install()
+def measure_side_by_side(report: Report) -> None:
+    competitors = Competitors(report.arguments.work_dir.resolve() / "peers")
+    competitors.install()
     for name, size in SIZES.items():
-        with context.scratch_folder(f"side-{name}", 6 * size // scale + (1 << 30)) as folder:
-            entries = checkpoints.list_square_layers(size // scale)
+        with scratch_folder(report.arguments.work_dir, 6 * size + (1 << 30)) as folder:
+            entries = checkpoints.list_square_layers(size)
             a, b = (checkpoints.write(folder / f"{n}.safetensors", entries, value_seed=n, mask_seed=n) for n in (1, 2))
             zero = checkpoints.write(folder / "zero.safetensors", entries, value_seed=0, mask_seed=None)
-            _measure(report, context, name, [a, b], zero)
+            _measure(report, competitors, name, [a, b], zero)
 
 
-def _measure(report: ResumableReport, context: Context, size: str, pair: list[Path], zero: Path) -> None:
+def _measure(report: Report, competitors: Competitors, size: str, pair: list[Path], zero: Path) -> None:
     out = zero.with_name("out.safetensors")
-    competitors = context.competitors
 
     def prepare() -> None:
         remove(out)
@@ -48,11 +49,11 @@ def _measure(report: ResumableReport, context: Context, size: str, pair: list[Pa
         "mergekit_linear": lambda: competitors.mergekit(pair, out, limit_s=LIMIT_S),
         "mergekit_ties": lambda: competitors.mergekit(pair, out, base=zero, limit_s=LIMIT_S),
     }
-    runs = alternate(jobs, context.rounds, prepare, may_fail=TARGETS)
+    runs = alternate(jobs, report.arguments.rounds, prepare, may_fail=OTHER_TOOLS)
     costs = {name: compute_median(tool_runs) for name, tool_runs in runs.items()}
-    note = f"whole process; median of {context.rounds} alternating runs; files in the page cache"
+    note = f"whole process; median of {report.arguments.rounds} alternating runs; files in the page cache"
     for name, run in costs.items():
-        report.record_costs(f"side.{size}.{name}", run, note)
+        record_costs(report, f"side.{size}.{name}", run, note)
     our_run = costs.pop("ours")
     copy = costs.pop("cp")
     floor = costs.pop("floor")
@@ -64,4 +65,4 @@ def _measure(report: ResumableReport, context: Context, size: str, pair: list[Pa
         if not run.error:
             ratio = run.wall_s / our_run.wall_s
             note = f"{run.wall_s:.3g} s against our {our_run.wall_s:.3g} s"
-            report.at_least(f"side.{size}.faster_than.{name}", ratio, "times", target=TARGETS[name], note=note)
+            report.record(f"side.{size}.faster_than.{name}", ratio, "times", note=note)

@@ -7,6 +7,7 @@ vectors and scalars are dense, and buffers are equal in all files.
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -21,7 +22,7 @@ import numpy.typing as npt
 SPARSITY = 0.93
 POOL_SIZE = 1 << 24
 TENSOR_TABLE = Path(__file__).parent / "spiking_lm_1b.json"
-DTYPE_BYTES = {"BF16": 2, "F32": 4, "I64": 8}
+DTYPE_BYTES = {"F32": 4, "I64": 8}
 BUFFER = "buffer"
 
 Array = npt.NDArray[Any]
@@ -53,50 +54,34 @@ def list_published_tensors() -> list[Entry]:
     """List the tensors of the published 1.088-billion-parameter model, with two fp32 moments each (12.2 GiB)."""
     table = json.loads(TENSOR_TABLE.read_text())["tensors"]
     entries = []
-    for name, dtype, role, shape in table:
+    for pattern, dtype, role, shape in table:
+        names = sorted({pattern.format(layer=layer) for layer in range(4)})
         kinds = ("weight", "exp_avg", "exp_avg_sq") if role == "param" else (BUFFER,)
-        for kind in kinds:
+        for name, kind in itertools.product(names, kinds):
             prefix = kind if kind.startswith("exp") else "model"
             entries.append(Entry(f"{prefix}.{name}", dtype, kind, tuple(shape), name))
     return entries
 
 
-def list_square_layers(num_bytes: int, num_layers: int = 60, *, dtype: str = "F32") -> list[Entry]:
+def list_square_layers(num_bytes: int, num_layers: int = 60) -> list[Entry]:
     """List `num_layers` square matrices that take about `num_bytes` in total."""
-    side = math.isqrt(num_bytes // DTYPE_BYTES[dtype] // num_layers)
+    side = math.isqrt(num_bytes // DTYPE_BYTES["F32"] // num_layers)
     names = [f"layer.{n}.weight" for n in range(num_layers)]
-    return [Entry(name, dtype, "weight", (side, side), name) for name in names]
+    return [Entry(name, "F32", "weight", (side, side), name) for name in names]
 
 
-def write(
-    path: Path, entries: Sequence[Entry], *, value_seed: int, mask_seed: int | None, sparsity: float = SPARSITY
-) -> Path:
-    """Write a checkpoint unless it exists. If `mask_seed` is None, all weights are zero."""
+def write(path: Path, entries: Sequence[Entry], *, value_seed: int, mask_seed: int | None) -> Path:
+    """Write a checkpoint. If `mask_seed` is None, all weights are zero."""
     # Put the widest dtypes first, so that every tensor is aligned.
     entries = sorted(entries, key=lambda entry: (-DTYPE_BYTES[entry.dtype], entry.name))
     header = _encode_header(entries)
-    if path.exists() and path.stat().st_size == len(header) + sum(entry.num_bytes for entry in entries):
-        return path
-    pools = _sample_pools(value_seed, mask_seed, sparsity, {entry.kind for entry in entries})
-    partial = path.with_suffix(".partial")
-    with partial.open("wb", buffering=0) as file:
+    pools = _sample_pools(value_seed, mask_seed, {entry.kind for entry in entries})
+    with path.open("wb", buffering=0) as file:
         file.write(header)
         for entry in entries:
             for piece in _iter_slices(entry, pools, 0 if mask_seed is None else mask_seed):
                 _write_all(file, piece)
         os.fsync(file.fileno())
-    partial.rename(path)
-    return path
-
-
-def save(path: Path, tensors: dict[str, npt.NDArray[np.float32]]) -> Path:
-    """Write the given fp32 tensors."""
-    with path.open("wb", buffering=0) as file:
-        file.write(
-            _encode_header([Entry(name, "F32", "weight", values.shape, name) for name, values in tensors.items()])
-        )
-        for values in tensors.values():
-            _write_all(file, values)
     return path
 
 
@@ -112,20 +97,10 @@ def read_layout(path: Path) -> dict[str, tuple[str, tuple[int, ...], int, int]]:
     }
 
 
-def read(path: Path) -> dict[str, Array]:
-    """Read all tensors of a small checkpoint. F64 is supported because crdt-merge writes it."""
-    types = {"F32": np.float32, "F64": np.float64, "I64": np.int64}
-    data = path.read_bytes()
-    return {
-        name: np.frombuffer(data[begin:end], types[dtype]).reshape(shape)
-        for name, (dtype, shape, begin, end) in read_layout(path).items()
-    }
-
-
-def _sample_pools(value_seed: int, mask_seed: int | None, sparsity: float, kinds: set[str]) -> dict[str, Array]:
+def _sample_pools(value_seed: int, mask_seed: int | None, kinds: set[str]) -> dict[str, Array]:
     """Sample the pools: `kind` is the sparse pool for matrices, and `kind*` the dense one for vectors."""
     is_nonzero = (
-        None if mask_seed is None else np.random.default_rng(mask_seed).random(POOL_SIZE, dtype=np.float32) >= sparsity
+        None if mask_seed is None else np.random.default_rng(mask_seed).random(POOL_SIZE, dtype=np.float32) >= SPARSITY
     )
     pools = {BUFFER: np.random.default_rng(0).standard_normal(POOL_SIZE >> 4, dtype=np.float32)}
     for kind in sorted(kinds - {BUFFER}):
@@ -159,7 +134,7 @@ def _iter_slices(entry: Entry, pools: dict[str, Array], mask_seed: int) -> Itera
     while remaining:
         start = int(rng.integers(len(pool)))
         piece = pool[start : start + remaining]
-        yield piece.view("<u2")[1::2] if entry.dtype == "BF16" else piece
+        yield piece
         remaining -= len(piece)
 
 

@@ -5,7 +5,7 @@ crdt-merge 0.11.0 has two entry points. `ModelMerge.merge` takes dictionaries of
 `crdt-merge model merge` fails immediately, because it passes an unknown argument to its own class, so a short script
 reads and writes the files instead.
 
-mergekit 0.1.5 is run through its `mergekit-pytorch` command, and through `merge_state_dicts` for tensors in memory.
+mergekit 0.1.5 is run through its `mergekit-pytorch` command.
 """
 
 from __future__ import annotations
@@ -38,30 +38,17 @@ class Competitors:
         script = [self._bin / "python", SCRIPTS / "run_crdt_merge.py", method, out, *inputs]
         return measure(script, limit_s=limit_s, environment=OFFLINE)
 
-    def mergekit(
-        self,
-        inputs: Sequence[Path],
-        out: Path,
-        *,
-        base: Path | None = None,
-        dtype: str = "float32",
-        limit_s: float = 600,
-    ) -> Run:
+    def mergekit(self, inputs: Sequence[Path], out: Path, *, base: Path | None = None, limit_s: float = 600) -> Run:
         """Measure a `linear` merge, or `ties` with density 1 if there is a base. It writes `out/model.safetensors`."""
         config = out.with_suffix(".yaml")
-        config.write_text(_format_config(inputs, base, dtype))
+        config.write_text(_format_config(inputs, base))
         command = [self._bin / "mergekit-pytorch", config, out, "--quiet"]
         return measure(command, limit_s=limit_s, environment=OFFLINE)
 
-    def mergekit_in_memory(self, inputs: Sequence[Path], out: Path, warm_up: Sequence[Path]) -> Run:
-        """Run a script that times mergekit's in-memory linear merge without imports, and prints the result."""
-        script = [self._bin / "python", SCRIPTS / "time_mergekit.py", out, *warm_up, *inputs]
-        return measure(script, environment=OFFLINE)
 
-
-def _format_config(inputs: Sequence[Path], base: Path | None, dtype: str) -> str:
+def _format_config(inputs: Sequence[Path], base: Path | None) -> str:
     """Format a mergekit config by hand, which avoids a dependency on a YAML library."""
-    lines = ["merge_method: " + ("ties" if base else "linear"), f"dtype: {dtype}"]
+    lines = ["merge_method: " + ("ties" if base else "linear"), "dtype: float32"]
     if base:
         lines.append(f"base_model: {base}")
     lines.append("models:")

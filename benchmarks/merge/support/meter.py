@@ -10,7 +10,6 @@ slower than any merge. `warm_memory` therefore touches free memory right before 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import select
 import signal
@@ -22,7 +21,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 SAMPLE_EVERY_S = 0.02
 DROP_CACHES = Path("/proc/sys/vm/drop_caches")
@@ -137,13 +136,6 @@ def warm_page_cache(*paths: Path) -> None:
         with path.open("rb", buffering=0) as file:
             while file.readinto(buffer):
                 pass
-
-
-def parse_output(run: Run) -> dict[str, Any]:
-    """Parse the last line of a command's output as JSON. Raise `RuntimeError` if the command failed."""
-    if run.error is not None:
-        raise RuntimeError(run.error)
-    return json.loads(run.stdout.strip().splitlines()[-1])
 
 
 def log(text: str) -> None:

@@ -14,6 +14,7 @@ import torch
 
 from benchmarks.common.cache import Rerun, load_or_measure
 from benchmarks.common.corpora import Books
+from benchmarks.common.report import run_commits
 from benchmarks.model.ladder_parts.hybrid import HybridLM
 from benchmarks.model.ladder_parts.recipes import Recipe
 from benchmarks.model.ladder_parts.training import train
@@ -63,7 +64,10 @@ class Lab:
         if self.num_jobs == 1:
             return [work(job) for job in jobs]
         with ProcessPoolExecutor(self.num_jobs, multiprocessing.get_context("spawn"), prepare_process) as pool:
-            return list(pool.map(work, jobs))
+            replies = list(pool.map(partial(_work_in_child, work), jobs))
+        for _, commits in replies:
+            run_commits.update(commits)
+        return [outcome for outcome, _ in replies]
 
     def find_model(self, recipe: Recipe) -> Path:
         """Return the file of a measured run. Exit if only its result has been kept, as in a fresh clone."""
@@ -86,6 +90,11 @@ class Lab:
             self.folder.mkdir(parents=True, exist_ok=True)
             model.save_pretrained(self._get_path(recipe))
         return result
+
+
+def _work_in_child(work: Callable[[Job], Outcome], job: Job) -> tuple[Outcome, set[str]]:
+    """Also return the commits of the job's runs, which the parent's report must name."""
+    return work(job), run_commits
 
 
 def _score(recipe: Recipe, model: SpikingLM | TransformerLM | HybridLM, documents: list[bytes]) -> float:

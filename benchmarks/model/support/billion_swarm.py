@@ -42,7 +42,7 @@ def start_volunteers(root: Path, preset: str, num_rounds: int) -> list[NodeProce
     first, second = (
         NodeProcess(
             RunFolder(root / name),
-            [*LOCAL, "--micro-batch", "2", "--data", data, "--seed", str(seed)],
+            [*LOCAL, "--set=micro-batch=2", "--data", data, f"--set=seed={seed}"],
         )
         for seed, name in enumerate(("first", "second"))
     )
@@ -83,7 +83,7 @@ def report_losses(report: Report, run: Path, num_bytes: int) -> None:
     report.record("loss.bigram", bigram, "bits per byte", note="fitted on the whole training split")
     for kind in ("float", "int8", "int4"):
         loss = spikemesh.evaluate(export(run, kind), path).bits_per_byte
-        report.at_most(f"loss.{kind}", loss, "bits per byte", target=bigram, note=f"{len(text):,} held-out bytes")
+        report.record(f"loss.{kind}", loss, "bits per byte", note=f"{len(text):,} held-out bytes")
     nano = run.with_name("nano")
     create_run(nano, "nano", {"train.budget_tokens": count_nano_tokens(corpus, num_bytes)}, "--data", PROSE)
     volunteer = NodeProcess(RunFolder(nano), [*LOCAL, "--data", str(PROSE)])

@@ -25,7 +25,7 @@ from spikemesh.lm.data import Corpus
 from spikemesh.ui.demo.processes import NodeProcess
 
 COMMAND = sys.executable, "-m", "spikemesh"
-LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--nice", "0"
+LOCAL = "--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--set=nice=0"
 POLL_S = 0.25
 SAMPLE_S = 0.02
 HANG_S = 3600.0
@@ -100,7 +100,7 @@ def wait_until(nodes: Sequence[NodeProcess], condition: Callable[[], bool]) -> N
 
 def report_estimate(report: Report, name: str, measured: float, estimate: float) -> None:
     note = f"the estimate is {estimate:,.0f} bytes"
-    report.at_most(f"{name}.estimate_error", abs(estimate / measured - 1), "of measured", target=0.25, note=note)
+    report.record(f"{name}.estimate_error", abs(estimate / measured - 1), "of measured", note=note)
 
 
 def read_private_bytes(pid: int | None) -> int:

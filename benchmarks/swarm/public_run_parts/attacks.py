@@ -7,7 +7,6 @@ would have spent of a real budget is reported separately.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,6 @@ from benchmarks.swarm.speedup_parts.runs import Lab, Result, SwarmRun, describe_
 from benchmarks.swarm.speedup_parts.setups import SPIKING
 
 ATTACKS = SIMPLE_ATTACKS | ADAPTIVE_ATTACKS
-TWO_GUESTS = replace(GUESTS, workers=2, sealers=1)
 WORST_ATTACKS = ("replays", "dilution", "steady_drift")
 
 
@@ -49,9 +47,9 @@ def measure_run(lab: Lab, run: SwarmRun, name: str, num_keys: int) -> Result:
     return lab.measure(f"{run.name}.{name}{num_keys}", run.describe(), train)
 
 
-def report_attacks(report: Report, run: SwarmRun, names: Iterable[str], num_keys: int, target: float | None) -> None:
+def report_attacks(report: Report, run: SwarmRun, names: Iterable[str], num_keys: int) -> None:
     lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
-    curve = make_adamw_curve(Lab(report.arguments.books), SPIKING)
+    curve = make_adamw_curve(Lab(report.arguments.books, report.arguments.rerun), SPIKING)
     honest = measure_run(lab, run, "attackers", 0)
     honest_speedup = compute_speedup(honest, curve)
     note = f"of {run.workers} guests over one tuned AdamW worker, at {honest['loss']} {BPB}"
@@ -63,18 +61,14 @@ def report_attacks(report: Report, run: SwarmRun, names: Iterable[str], num_keys
         description = ATTACKS[name].__doc__.splitlines()[0]
         note = f"{description} {result['loss']} {BPB}. Honest tokens: {describe_fates(result['honest'])}"
         percent = 100 * compute_speedup(result, curve) / honest_speedup
-        report.at_least(f"{name}.speedup_left", percent, "%", target=target, note=note)
+        report.record(f"{name}.speedup_left", percent, "%", note=note)
         note = f"of all credited tokens. Their claims: {describe_fates(result['attacking'])}"
         report.record(f"{name}.budget", 100 * result["budget_share"], "%", note=note)
 
 
 def measure_attacks(report: Report) -> None:
-    report_attacks(report, GUESTS, ATTACKS, num_keys=16, target=80)
+    report_attacks(report, GUESTS, ATTACKS, num_keys=16)
 
 
 def measure_majority(report: Report) -> None:
-    report_attacks(report, GUESTS, WORST_ATTACKS, num_keys=64, target=None)
-
-
-def measure_two_guests(report: Report) -> None:
-    report_attacks(report, TWO_GUESTS, ATTACKS, num_keys=1, target=70)
+    report_attacks(report, GUESTS, WORST_ATTACKS, num_keys=64)

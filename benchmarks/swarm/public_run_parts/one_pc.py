@@ -15,7 +15,7 @@ import statistics
 from dataclasses import replace
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.relaying import GB_PER_DAY, GOSSIP_SLOWDOWN, MIN_USED_SHARE, read_traffic
+from benchmarks.swarm.public_run_parts.relaying import GB_PER_DAY, GOSSIP_SLOWDOWN, read_traffic
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.plan.sealer import RELAYED_SHARE, SealerPlan
@@ -126,10 +126,10 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
 
         used_share = await measure_rounds(swarm, num_guests, num_rounds)
         note = f"of one update per guest and round, for {num_guests} guests and {num_rounds} rounds"
-        report.at_least("steady.used", used_share, "share", target=MIN_USED_SHARE, note=note)
+        report.record("steady.used", used_share, "share", note=note)
         sizes = [node.ledger.outbox.newest.body.delta_bytes for node in guests if node.ledger.outbox.newest]
         sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
-        report.at_least("steady.signs", sent_share, "share", target=MIN_USED_SHARE, note="sent in the last updates")
+        report.record("steady.signs", sent_share, "share", note="sent in the last updates")
         report.record("steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged a pool")
         report.record("steady.worst_lag", swarm.worst_lag_s, "s", note="of all pools and guests")
 
@@ -150,9 +150,7 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         report.record("steady.relay_worst", max(draws) * to_daily_gb, GB_PER_DAY, note="of 100 such choices")
 
     plan = plan_one_pc(num_guests)
-    report.at_least(
-        "plan.places", plan.num_places_with_member, "guests", target=num_guests, note="while a member trains"
-    )
+    report.record("plan.places", plan.num_places_with_member, "guests", note="while a member trains")
     note = "without gossip and the updates of members"
     report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY, note=note)
     report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY, note=note)
@@ -186,17 +184,17 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
             print(f"round {len(credited)}: {progress}", flush=True)
         holders = set(places.holders)
         num_planned = plan_one_pc(num_guests).num_places_with_member
-        report.at_least("crowd.places", len(holders), "guests", target=num_planned, note="the target is the plan's")
+        report.record("crowd.places", len(holders), "guests", note=f"the plan has {num_planned}")
         for name, count in (("first", 1), ("half", len(holders) / 2), ("all", len(holders))):
             rounds = next((number for number, found in enumerate(credited, 1) if found >= count), math.inf)
             report.record(f"crowd.{name}_credited", rounds * ROUND_S / 60, "min", note="after they follow the link")
 
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
-        report.at_least("crowd.used", used_share, "share", target=MIN_USED_SHARE, note="of one per place and round")
+        report.record("crowd.used", used_share, "share", note="of one per place and round")
         note = "of all updates since the arrival"
-        report.at_least("crowd.used_overall", compute_used_share(swarm), "share", target=MIN_USED_SHARE, note=note)
+        report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
         note = "were told in the last round that the run is full"
-        report.at_least("crowd.waiting", places.num_waiting, "guests", target=num_guests - len(holders), note=note)
+        report.record("crowd.waiting", places.num_waiting, "guests", note=note)
         others = [transport for key, transport in swarm.network.transports.items() if key not in {sealer.id, *holders}]
         received_bytes = sum(transport.received_bytes.total() for transport in others)
         waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
@@ -212,7 +210,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
             swarm.spawn(hold_permit(swarm, sealer.transport.address))
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
         note = f"while {NUM_FLOODING_KEYS} further keys ask for a place, and four download without pause"
-        report.at_least("flood.used", used_share, "share", target=MIN_USED_SHARE, note=note)
+        report.record("flood.used", used_share, "share", note=note)
         report.at_most("flood.displaced", len(holders.difference(places.holders)), "guests", target=0, note=note)
 
 

@@ -18,7 +18,8 @@ PANELS = {
 }
 
 SERIES = {
-    "guests": {"label": "guests", "color": "#c2410c", "marker": "o"},
+    "guests": {"label": "guests, delay of 1/4 round", "color": "#c2410c", "marker": "o"},
+    "guests_late": {"label": "guests, delay of 1 round", "color": "#7e22ce", "marker": "v", "linestyle": ""},
     "members": {"label": "members", "color": "#2a6fc9", "marker": "s", "linestyle": ""},
     "cluster": {"label": "data-parallel cluster", "color": "#444444", "marker": "^", "linestyle": ""},
 }
@@ -28,13 +29,15 @@ TICKS = [1, 2, 4, 8, 16, 32, 64]
 
 def plot_speedups(path: Path) -> None:
     """Draw one panel for each of `PANELS`, from the results that are in benchmarks/results."""
-    figure = Figure(figsize=(9, 3.2), layout="constrained")
+    figure = Figure(figsize=(9, 3.5), layout="constrained")
     all_axes = figure.subplots(ncols=len(PANELS), sharey=True)
     for axes, (setup, title) in zip(all_axes, PANELS.items(), strict=True):
         axes.set_title(title, fontsize="medium")
         _draw_panel(axes, _read_speedups(setup))
     all_axes[0].set_ylabel("speedup over one tuned AdamW worker")
-    all_axes[0].legend(frameon=False, fontsize="small")
+    figure.legend(
+        *all_axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False, fontsize="small"
+    )
     figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
 
 
@@ -43,8 +46,8 @@ def _read_speedups(setup: str) -> dict[str, dict[int, float]]:
     speedups: dict[str, dict[int, float]] = {series: {} for series in SERIES}
     for path in RESULTS.glob(f"speedup.{setup}*.json"):
         for line in json.loads(path.read_text())["results"]:
-            if match := re.fullmatch(r"([a-z]+)(\d+)\.speedup", line["name"]):
-                speedups[match[1]][int(match[2])] = line["value"]
+            if match := re.fullmatch(r"([a-z]+)(\d+)(_late|)\.speedup", line["name"]):
+                speedups[match[1] + match[3]][int(match[2])] = line["value"]
     return speedups
 
 
@@ -53,9 +56,10 @@ def _draw_panel(axes: Axes, speedups: dict[str, dict[int, float]]) -> None:
     for series, style in SERIES.items():
         if points := sorted(speedups[series].items()):
             axes.plot([workers for workers, _ in points], [speedup for _, speedup in points], **style)
-    for workers, speedup in speedups["guests"].items():
-        color = SERIES["guests"]["color"]
-        axes.annotate(f"{speedup:.1f}", (workers, speedup), (4, -11), textcoords="offset points", color=color)
+    for series, offset in (("guests", (6, -4)), ("guests_late", (4, -12))):
+        color = SERIES[series]["color"]
+        for workers, speedup in speedups[series].items():
+            axes.annotate(f"{speedup:.1f}", (workers, speedup), offset, textcoords="offset points", color=color)
     axes.set(xlabel="workers", xscale="log", yscale="log", xlim=(0.8, 100), ylim=(0.5, 70))
     axes.set_xticks(TICKS, map(str, TICKS))
     axes.set_yticks(TICKS, map(str, TICKS))

@@ -14,16 +14,6 @@ import torch
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.processes import (
-    find_preferred_sealer,
-    make_paused_guest,
-    make_sealer,
-    read_delays,
-    read_statistics,
-    run_command,
-    start_together,
-    wait_until,
-)
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab
 from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key, make_sealers
 from benchmarks.swarm.support.tasks import Floats, Task
@@ -32,9 +22,18 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.registry import read_family
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors, read_merged_weights
-from spikemesh.ui.demo.processes import LocalSwarm, have_converged
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.units import nats_to_bits
+from testbed.volunteers.public_run import (
+    find_preferred_sealer,
+    make_paused_guest,
+    make_sealer,
+    read_statistics,
+    run_command,
+    start_together,
+    wait_until,
+)
 
 PRESET = "nano"
 NUM_GUESTS = 6
@@ -104,7 +103,7 @@ def _emulate(run: RealRun, task: Task, private_text: ConcatenatedText) -> Floats
 def _train_processes(root: Path, data: Path) -> RealRun:
     """Spend the budget with guests that start together."""
     sealers = [make_sealer(root / f"sealer{index}", "--data", str(data)) for index in range(NUM_SEALERS)]
-    guests = [make_paused_guest(root / f"guest{index}", "--data", str(data)) for index in range(NUM_GUESTS)]
+    guests = [_make_timed_guest(root / f"guest{index}", data) for index in range(NUM_GUESTS)]
     path = sealers[0].folder.path
     run_command("init", path, "--preset", PRESET, "--public", "--tokens", BUDGET_TOKENS, "--data", data)
 
@@ -117,6 +116,15 @@ def _train_processes(root: Path, data: Path) -> RealRun:
             num_submitted=sum(total.num_submitted for total in totals),
             num_used=sum(total.num_credited_updates for total in totals),
             # No update is on its way during the first round.
-            delay=statistics.mean(delay for guest in guests for delay in read_delays(guest)[1:]),
+            delay=statistics.mean(delay for guest in guests for delay in _read_delays(guest)[1:]),
             sealer_indices=[sealers.index(find_preferred_sealer(guest, sealers)) for guest in guests],
         )
+
+
+def _make_timed_guest(path: Path, data: Path) -> NodeProcess:
+    script = Path(__file__).with_name("timed_guest.py")
+    return make_paused_guest(path, "--data", str(data), program=("-P", str(script), f"{path}.delays"))
+
+
+def _read_delays(guest: NodeProcess) -> list[float]:
+    return [float(line) for line in Path(f"{guest.folder.path}.delays").read_text().split()]

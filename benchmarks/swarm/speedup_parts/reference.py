@@ -52,7 +52,6 @@ class LoneCurve:
         first_tokens: The length of the shortest run.
         first_setting: Where the tuning of that run begins.
         overrides: The differences from the setup's options, such as the optimizer.
-        is_tuned: If False, all runs have the first setting.
 
     Attributes:
         points: The lengths that were measured so far.
@@ -66,15 +65,12 @@ class LoneCurve:
         first_setting: Setting,
         *,
         overrides: Overrides | None = None,
-        is_tuned: bool = True,
     ) -> None:
         self._lab = lab
         self._setup = setup
         self._first_tokens = first_tokens
         self._first_setting = first_setting
         self._overrides = overrides or {}
-        self._is_tuned = is_tuned
-        self._losses: dict[tuple[int, Setting], float] = {}
         self.points: list[Point] = []
 
     def find_tokens(self, loss: float) -> float:
@@ -86,11 +82,11 @@ class LoneCurve:
     def _add_point(self) -> None:
         num_tokens = self._first_tokens * 2 ** len(self.points)
         setting = self.points[-1].setting if self.points else self._first_setting
-        if self._is_tuned and num_tokens <= MAX_SEARCHED_TOKENS:
+        if num_tokens <= MAX_SEARCHED_TOKENS:
             # Noise can end a search early, and tuning must never do worse than the setup's own options.
             candidates = self._search(num_tokens, setting), Setting(self._setup.load_preset().train.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
-        elif self._is_tuned and num_tokens <= MAX_TUNED_TOKENS:
+        elif num_tokens <= MAX_TUNED_TOKENS:
             # The transformer's loss rose with a higher rate, even in larger batches.
             lr_step = 1 if self._setup.shape is None else 0
             larger = Setting(2 * setting.batch_size, setting.lr_exponent + lr_step)
@@ -105,11 +101,8 @@ class LoneCurve:
         return setting
 
     def _measure(self, num_tokens: int, setting: Setting) -> float:
-        if (num_tokens, setting) not in self._losses:
-            options = setting.to_overrides(self._setup)
-            result = self._lab.measure_alone(self._setup, num_tokens, {**self._overrides, **options})
-            self._losses[num_tokens, setting] = result["loss"]
-        return self._losses[num_tokens, setting]
+        options = {**self._overrides, **setting.to_overrides(self._setup)}
+        return self._lab.measure_alone(self._setup, num_tokens, options)["loss"]
 
 
 def interpolate_tokens(points: list[Point], loss: float) -> float:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import torch
 
 from benchmarks.common.cache import Rerun, describe_training, load_or_measure
-from benchmarks.common.corpora import Books, WikiText
+from benchmarks.common.corpora import Books
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
@@ -47,7 +47,7 @@ class Setup:
     """
 
     name: str
-    text: Literal["dictionary", "books", "wikitext"]
+    text: Literal["dictionary", "books"]
     overrides: Overrides
     rounds: int
     shape: Shape | None = None
@@ -65,7 +65,7 @@ class Setup:
         if self.text == "dictionary":
             return InMemoryDataset.dictionary()
         assert folder is not None
-        corpus = Books(folder) if self.text == "books" else WikiText(folder)
+        corpus = Books(folder)
         return InMemoryDataset(corpus.read("train"), corpus.read("test"))
 
     def make_task(self, preset: Preset, folder: Path | None) -> tuple[Task, ConcatenatedText]:
@@ -74,9 +74,8 @@ class Setup:
         text = bytes(whole.train_text)
         corpus = InMemoryDataset([text[:-PRIVATE_BYTES]], whole.held_out)
         if self.shape is not None:
-            # Its learning rates were tuned without the scaling by fan-in that `nano` has.
             transformer = TransformerFamily(TransformerConfig.from_shape(self.shape))
-            preset = Preset(transformer, preset.train.replace(lr_base_fan_in=0.0), preset.outer)
+            preset = Preset(transformer, preset.train, preset.outer)
         family, theta0 = initialize_on_text(preset, corpus.train_text)
         task = Task(family, theta0, corpus, preset.train, preset.outer, self.seed)
         return task, ConcatenatedText([text[-PRIVATE_BYTES:]])
@@ -122,7 +121,7 @@ class Lab:
     """Measures runs. Each result has the held-out `loss` in bits per byte.
 
     Attributes:
-        folder: Where the books or WikiText-2 are, if a run needs them.
+        folder: Where the books are, if a run needs them.
         cache: The folder in benchmarks/results that keeps finished runs.
     """
 
@@ -145,7 +144,9 @@ class Lab:
             return {"loss": _compute_bpb(task, emulation.train_alone(task))}
 
         inputs = asdict(replace(setup, overrides={}))
-        inputs |= {"model": preset.model.to_dict(), "train": describe_training(config)}
+        if setup.shape is None:
+            inputs["model"] = preset.model.to_dict()
+        inputs["train"] = describe_training(config)
         return self.measure(name, inputs, train)
 
     def measure(self, name: str, inputs: dict[str, Any], train: Callable[[], dict[str, Any]]) -> Result:

@@ -20,7 +20,8 @@ SPIKING = Setup(
 TRANSFORMER = Setup(
     name="transformer",
     text="books",
-    overrides=_LONG | {"train.learning_rate": 0.006, "train.embedding_lr_mult": 16.0},
+    # These learning rates were tuned without the scaling by fan-in that `nano` has.
+    overrides=_LONG | {"train.learning_rate": 0.006, "train.embedding_lr_mult": 16.0, "train.lr_base_fan_in": 0.0},
     rounds=240,
     shape=Shape(vocab_size=512, width=64, hidden=160, num_layers=3, num_heads=2, qk_norm=True),
 )

@@ -35,8 +35,6 @@ from spikemesh.utils.files.scratch import Blob
 FIXED_POINT_EXPONENT = -26
 SPEEDS = (1.0, 0.93, 1.06, 0.97)
 
-LATENCY_STEPS = 2.0
-"""The usual time that a member's update takes to reach the others."""
 
 ROUND_S = 1000.0
 """The seconds that a round of guests stands for, which decide how fast their keys can become established."""

@@ -11,11 +11,11 @@ from unittest.mock import MagicMock, Mock
 import pytest
 import torch
 
-from benchmarks.swarm.support.attached_ranks import ENVIRONMENT
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, data_parallel
 from testbed.hang import HANG_S
+from tests.diloco.attached.attached_ranks import ENVIRONMENT
 
 
 def follow_as_rank_1(patch: pytest.MonkeyPatch, device: str, num_gpus: int) -> list[int]:

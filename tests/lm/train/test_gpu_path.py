@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.model.support.memory_counter import MemoryCounter, count_peak_bytes
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan, TrainConfig, stream_batches
@@ -18,6 +17,7 @@ from spikemesh.models.spiking.layers import compiled, copy_head
 from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from spikemesh.models.spiking.model.blocks import Embedding
+from testbed.memory_counter import MemoryCounter, count_peak_bytes
 from tests.models.spiking.model.conftest import CONFIGS, FULL_CONFIG
 
 CONFIG = FULL_CONFIG.replace(d_model=128, d_ff=256, num_layers=3)

@@ -23,9 +23,9 @@ CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
 """Closing a batch takes the outer step over the model, and time to check, score and add each sign in the batch."""
 POOL_S_PER_PARAMETER = 10e-9
-"""The time for merging and sealing one pool. The benchmark `public_run` measures all three for `10b`."""
+"""The time for merging and sealing one pool. All three were measured for `10b` (docs/findings.md)."""
 MATRIX_COPIES = 5
-"""The outer step has this many copies of a matrix in memory. The same benchmark measures that."""
+"""The outer step has this many copies of a matrix in memory. That was measured too."""
 
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""

@@ -6,7 +6,7 @@ the tensors that a matrix reads or writes. The *stream* is the residual stream, 
 inputs and outputs of neurons.
 
 The coefficients are checked against live tensors on the `meta` device (tests/lm/train/test_gpu_path.py), and against
-real processes (`python -m benchmarks ten_billion`). They count private memory, and not the files that a process has
+real processes (`python -m benchmarks billion`). They count private memory, and not the files that a process has
 mapped.
 """
 

@@ -10,7 +10,7 @@ At its peak, the folder has
 A sealer of a public run also has temporary files for its guests' updates and its remainder (`check_pooling`).
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
-`python -m benchmarks ten_billion`.
+`python -m benchmarks billion`.
 """
 
 from __future__ import annotations

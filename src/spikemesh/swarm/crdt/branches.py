@@ -39,7 +39,7 @@ MIN_LONGER_ROUNDS = 3
 MAX_AVERAGED_ROUNDS = 16
 """The two sides of a conflict are not averaged if one of them has more rounds than this.
 
-In `python -m benchmarks partitions`, the average becomes worse than either side at about this length, early in a run.
+Early in a run, the average becomes worse than either side at about this length (docs/findings.md).
 """
 
 MAX_ORDINARY_DELAY_S = 20

@@ -1,0 +1,91 @@
+"""Start the sealers and guests of a public run as real processes.
+
+The run and the nodes have their default options, apart from those that let all processes share one machine.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.run.pause import Pause, write_pause
+from spikemesh.swarm.roles.sealer_choice import rank_sealers
+from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
+
+LOCAL = ("--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--set=nice=0")
+POLL_S = 0.25
+HANG_S = 900.0
+
+
+def get_python(path: Path) -> tuple[str, ...]:
+    """Return the command of Python for the node in `path`. Like separate machines, nodes share no admin keys."""
+    return "env", f"{ADMIN_KEYS_VARIABLE}={path}.keys", sys.executable
+
+
+def run_command(subcommand: str, path: Path, *arguments: object) -> str:
+    command = [*get_python(path), "-m", "spikemesh", *subcommand.split(), path, *arguments]
+    return subprocess.check_output([*map(str, command)], text=True)
+
+
+def make_sealer(path: Path, *options: str) -> NodeProcess:
+    return NodeProcess(RunFolder(path), [*LOCAL, "--no-train", *options], (*get_python(path), "-m", "spikemesh"))
+
+
+def make_paused_guest(path: Path, *options: str, program: Sequence[str] = ("-m", "spikemesh")) -> NodeProcess:
+    """Return a guest that does not train until its pause is lifted, so that all guests can start together."""
+    path.mkdir()
+    (path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
+    write_pause(path, Pause(time.time()))
+    return NodeProcess(RunFolder(path), [*LOCAL, *options], (*get_python(path), *program))
+
+
+def read_statistics(node: NodeProcess) -> NodeStatistics:
+    stats = node.statistics()
+    assert stats is not None
+    return stats
+
+
+def wait_until(swarm: LocalSwarm, nodes: list[NodeProcess], condition: Callable[[list[NodeStatistics]], bool]) -> None:
+    """Wait until the statistics of the `nodes` meet `condition`. Raise an error if any node of `swarm` fails."""
+    deadline_s = time.monotonic() + HANG_S
+    while not (all(node.statistics() for node in nodes) and condition([*map(read_statistics, nodes)])):
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"the run in {nodes[0].folder.path} has stopped making progress")
+        for node in swarm:
+            node.check()
+        time.sleep(POLL_S)
+
+
+def start_together(swarm: LocalSwarm, sealers: list[NodeProcess], guests: list[NodeProcess]) -> None:
+    """Start all nodes, and let the paused guests train once they know all sealers. The first sealer has the run."""
+    founder, *others = sealers
+    founder.start(str(founder.folder.path))
+    public_ticket = founder.wait_for_ticket()
+    for sealer in others:
+        invite = run_command("admin invite", founder.folder.path, sealer.folder.path.name, "--json")
+        sealer.start(json.loads(invite)["ticket"])
+    for guest in guests:
+        guest.start(public_ticket)
+    wait_until(swarm, sealers, lambda _: True)
+    for sealer in others:
+        run_command("admin sealer", founder.folder.path, read_statistics(sealer).id, "--yes")
+
+    def are_ready(stats: list[NodeStatistics]) -> bool:
+        return all(len(node.sealers) == len(sealers) and node.worker is not None for node in stats)
+
+    wait_until(swarm, guests, are_ready)
+    for guest in guests:
+        write_pause(guest.folder.path, None)
+
+
+def find_preferred_sealer(guest: NodeProcess, sealers: list[NodeProcess]) -> NodeProcess:
+    by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
+    ranked = rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))
+    return by_key[ranked[0]]
