@@ -1,6 +1,6 @@
 """Fuzz the decoders of untrusted bytes, with a million coverage-guided inputs per format.
 
-Run it with `make fuzz`, which installs atheris. It takes about fifteen minutes on one core, and needs Linux.
+Run it with `make fuzz`, which installs atheris. It takes about an hour and a half on one core, and needs Linux.
 
 A finding is an undocumented exception, a crash, a hang, an allocation of over 256 MB, or a failed round trip. Fuzzing
 of a format stops at its first finding, and the input is saved in testbed/fuzz/crashes, where the tests replay it.
@@ -21,7 +21,7 @@ from benchmarks import ROOT
 from benchmarks.common.report import Report
 from testbed.fuzz.targets import CRASHES, TARGETS
 
-MAX_INPUT_BYTES = 4096
+MAX_INPUT_BYTES = 8192
 HANG_S = 20
 OPTIONS = (
     f"-max_len={MAX_INPUT_BYTES}",

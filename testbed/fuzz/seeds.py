@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+import gzip
+import json
+import tempfile
+from pathlib import Path
+
 import numpy as np
 from msgspec.structs import replace
 
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.lm.data.listing import DataFile, Excluded, Hub, Listing, Web
+from spikemesh.lm.dataset import STANDARD_LIBRARY, ReplacedDataset, RunDataset
+from spikemesh.lm.train import TrainConfig
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights, write_model_file
+from spikemesh.models.transformers import files
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
@@ -12,8 +23,10 @@ from spikemesh.swarm.crdt import Settings, Steering, moderation
 from spikemesh.swarm.crdt.curve import CurvePoint
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.manifest import ShareRange
+from spikemesh.swarm.crdt.records import Ancestry, CreditedWorker, LocalTensor
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from spikemesh.utils.files.safetensors_header import pack_header
+from testbed.runtime.handmade import WITH_MERGES
 from testbed.simulator.fixtures import (
     GENESIS,
     NUM_COORDINATES,
@@ -28,7 +41,7 @@ MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 """The numbers of coordinates for which deltas are decoded. The first byte of an input selects one."""
 
 RECORDS = (
-    make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31)[0],
+    make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31, delay=0.5)[0],
     make_pool_update(0, 1, [peer_id(8), peer_id(9)])[0],
     *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
@@ -87,9 +100,8 @@ def make_decisions() -> list[bytes]:
         moderation.Rollback(HISTORY[1].id),
     ]
     bodies = [moderation.decide(RUN, action).decision.body for action in actions]
-    bodies.append(
-        replace(bodies[0], steering=Steering(1, Settings(budget_tokens=10**9, learning_rate=0.01, dataset=b"list")))
-    )
+    settings = Settings(budget_tokens=10**9, learning_rate=0.01, round_s=2.5, round_tokens=1000, dataset=b"list")
+    bodies.append(replace(bodies[0], steering=Steering(1, settings)))
     return [encode(body) for body in bodies]
 
 
@@ -127,22 +139,24 @@ def make_messages() -> list[bytes]:
         codec.GetPartHashes(hash=RUN_ID),
         codec.PartHashes(total_bytes=9, hashes=ids),
         codec.Submission(),
-        codec.Submission(record=b"record"),
+        codec.Submission(record=b"record", start_time_s=1e9),
+        codec.Receipt(state="full", due_s=0.0, max_bytes=0, pool_seq=3, other_sealers=(PEER,)),
         codec.Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(codec.Outcome(1, codec.Rejection.COPY),)),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),
         replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),
-        replace(sync, wanted=ids, records=(b"record",), manifest=b"manifest", is_full=True),
+        replace(sync, wanted=ids, records=(b"record",), manifest=b"manifest", is_full=True, is_on_hold=True),
         replace(sync, roster_digest=bytes(32), decisions=(b"decision",)),
     ]
     return [codec.encode_message(message) for message in messages]
 
 
 def make_tickets() -> list[bytes]:
-    """Return the payloads of two tickets, and a whole ticket."""
+    """Return the payloads of three tickets, and a whole ticket."""
     return [
         encode([RUN_ID, [[PEER.id, [], None]], [], None]),
         encode([RUN_ID, [[PEER.id, PEER.addresses, PEER.relay_url]], ["s3://bucket/run"], bytes(32)]),
+        encode([RUN_ID, [[PEER.id, [], None], [peer_id(2), [], None]], [], None, PEER.relay_url, True]),
         codec.encode_ticket(RUN_ID, [codec.PeerInfo(id=PEER.id)]).encode(),
     ]
 
@@ -150,8 +164,60 @@ def make_tickets() -> list[bytes]:
 def make_geneses() -> list[bytes]:
     tensors = TensorSpec("a", (4, 5), 7, True), TensorSpec("b", (), 1, False)
     configured = replace(GENESIS, model={"n": 3, "f": "lif"}, train={"lr": 0.1}, outer={"on": True}, tensors=tensors)
-    public = replace(GENESIS, is_public=True, dataset=b"listing", budget_tokens=10**9, round_tokens=1000)
-    return [codec.encode_genesis(genesis) for genesis in (GENESIS, configured, public)]
+    public = replace(GENESIS, is_public=True, dataset=b"listing", budget_tokens=10**9, round_tokens=1000, round_s=2.5)
+    worker = CreditedWorker(name="ada", key="0" * 16, is_guest=True, num_updates=1, num_tokens=9)
+    ancestry = Ancestry(workers=(worker,), datasets=("hf:a/b",))
+    continued = replace(GENESIS, model_files=b"files", reference_losses=(1.5,), ancestry=ancestry)
+    attached = replace(configured, local_tensors=(LocalTensor("c", "tied", "a"),))
+    return [codec.encode_genesis(genesis) for genesis in (GENESIS, attached, public, continued)]
+
+
+def make_datasets() -> list[bytes]:
+    hub = Listing(origin=Hub("a/b", "0" * 40), column="text", train=(DataFile("data/a.parquet", 9),))
+    web = Listing(origin=Web(), column="text", train=(DataFile("https://a.example:8/a.txt", 9, "sha256=" + "0" * 64),))
+    return [
+        encode(RunDataset(source=STANDARD_LIBRARY)),
+        encode(RunDataset(source=hub, validation=(b"text",), excluded=(Excluded(b"key", 0, 4),))),
+        encode(ReplacedDataset(source=web, num_text_bytes=9)),
+    ]
+
+
+def make_tables() -> list[bytes]:
+    chat = [{"role": "user", "content": [{"type": "text", "text": "é"}]}, {"from": "gpt", "value": "b"}]
+    rows = [{"text": "a"}, {"text": ["b", None]}, {"text": chat}]
+    lines = "\n".join(map(json.dumps, rows))
+    text = gzip.compress(b"a<|endoftext|>b", mtime=0)
+    return [lines.encode(), lines.encode("utf-16"), json.dumps(rows).encode(), text]
+
+
+def make_configs() -> list[bytes]:
+    return [encode(config.to_dict()) for config in (ModelConfig(**WITH_MERGES), TrainConfig(), OuterConfig())]
+
+
+def make_family_files() -> list[bytes]:
+    """Return the files of a transformers model, before their compression."""
+    contents = {
+        files.CONFIG: b'{"n_layer": 2, "_path": "a", "attn_implementation": "sdpa", "b": [{"__float__": "Infinity"}]}',
+        files.GENERATION_CONFIG: b'{"eos_token_id": [1, 2], "top_p": 0.5}',
+        files.TOKENIZER_CONFIG: b'{"eos_token": "</s>", "auto_map": {}}',
+    }
+    return [encode(contents)]
+
+
+def make_models() -> list[bytes]:
+    config = ModelConfig(d_model=1, d_ff=1, density=1.0)
+    size = sum(spec.num_coordinates for spec in config.layout.tensor_specs())
+    weights = ModelWeights.from_flat(config, np.ones(size, np.float32))
+    with tempfile.TemporaryDirectory() as folder:
+        write_model_file(Path(folder, "dense"), weights, dense=True)
+        write_model_file(Path(folder, "compact"), weights)
+        write_model_file(Path(folder, "int4"), weights.quantize("int4"))
+        return [path.read_bytes() for path in sorted(Path(folder).iterdir())]
+
+
+def make_releases() -> list[bytes]:
+    build = {"archive": {"sha256": "0" * 64, "num_parts": 2}, "wheel": "a-1.whl", "python": "3.12"}
+    return [json.dumps({"version": "1.0", "builds": {"Linux-x86_64": build}, "pins": {"numpy": "2.0"}}).encode()]
 
 
 def make_tensor_files() -> list[bytes]:

@@ -7,7 +7,9 @@ exception is a finding. No mutation can produce a valid signature or checksum, s
 from __future__ import annotations
 
 import base64
+import lzma
 import os
+import shlex
 import tempfile
 import zlib
 from collections.abc import Callable, Sequence
@@ -17,18 +19,33 @@ from functools import cache
 from pathlib import Path
 from random import Random
 from typing import IO, Any, TypeVar
+from unittest import mock
 
+import msgspec
 import numpy as np
 import safetensors
+from msgspec.structs import replace
 
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
-from spikemesh.errors import InvalidData, TicketError
+from spikemesh.diloco.outer import OuterConfig
+from spikemesh.errors import DataError, InvalidData, TicketError
+from spikemesh.lm.data.files import RangeFile
+from spikemesh.lm.data.formats import ARROW_STREAM_MAGIC, PARQUET_MAGIC, ZSTD_MAGICS, iter_rows
+from spikemesh.lm.dataset import list_guest_options, read_run_dataset
+from spikemesh.lm.registry import unpack_files
+from spikemesh.lm.train import TrainConfig
+from spikemesh.models.spiking.model import ModelConfig, read_model_file
+from spikemesh.models.spiking.model.runtime_file import find_runtime_file
+from spikemesh.models.transformers import files
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import decisions, manifests, pages, ticket
-from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.canonical import encode, parse
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.roles.schedule import get_round_s
+from spikemesh.ui.site import release
 from testbed.deltas import to_fixed_point
 from testbed.fuzz import seeds
 from testbed.fuzz.mutators import mutate_delta, mutate_header, mutate_msgpack
@@ -39,6 +56,7 @@ from testbed.simulator.fixtures import GENESIS, RUN_ID
 T = TypeVar("T")
 
 CRASHES = Path(__file__).parent / "crashes"
+CONFIG_DECODER = msgspec.msgpack.Decoder(dict[str, crdt.records.Scalar])
 SIGNATURE = seeds.RECORDS[0].wire[:SIGNATURE_BYTES]
 
 
@@ -140,6 +158,7 @@ def _apply_decisions(new: Sequence[crdt.Decision]) -> None:
     records = seeds.RUN.with_decisions(new)
     assert records.roster.admitted.isdisjoint(records.roster.banned)
     assert records.tail.keys() <= seeds.RUN.tail.keys()
+    assert get_round_s(records) > 0
     list(audit(records))
 
 
@@ -195,6 +214,75 @@ def check_genesis(data: bytes) -> bool:
     return True
 
 
+def check_dataset(data: bytes) -> bool:
+    """Decode `data` as the dataset of a genesis, and as that of a decision."""
+    packed = zlib.compress(data)
+    first = try_decode(read_run_dataset, replace(GENESIS, dataset=packed))
+    later = try_decode(read_run_dataset, GENESIS, crdt.Settings(dataset=packed))
+    assert later in (None, first)
+    if first is not None:
+        assert " ".join([first.name, *list_guest_options(first, NodeConfig())]).isprintable()
+    return first is not None
+
+
+def check_table(data: bytes) -> bool:
+    """Read a file of a dataset. Its two halves must together have the documents of the whole."""
+    if data.startswith((ARROW_STREAM_MAGIC, PARQUET_MAGIC, *ZSTD_MAGICS)):
+        return False  # pyarrow parses these, and reserves as much address space as a file claims to need.
+
+    def read(start: int, stop: int) -> list[Any]:
+        file = RangeFile(lambda offset, num_bytes: data[offset : offset + num_bytes], len(data))
+        return list(iter_rows(file, "data", range(start, stop), "text"))
+
+    rows = try_decode(read, 0, len(data), error=DataError)
+    if rows is None or any(isinstance(row, DataError) for row in rows):
+        return False
+    middle = len(data) // 2
+    assert read(0, middle) + read(middle, len(data)) == rows
+    return True
+
+
+def check_config(data: bytes) -> bool:
+    """Decode `data` as each of the three configs in a genesis."""
+    if (values := try_decode(parse, CONFIG_DECODER, data, "config")) is None:
+        return False
+    configs = [try_decode(kind.from_run, values) for kind in (ModelConfig, TrainConfig, OuterConfig)]
+    for config in filter(None, configs):
+        assert config.from_run(config.to_dict()) == config
+    return any(configs)
+
+
+def check_family_files(data: bytes) -> bool:
+    """Check what a node parses outside of the sandbox in which transformers reads these files."""
+    if (contents := try_decode(unpack_files, lzma.compress(data, preset=0))) is None:
+        return False
+    try_decode(files.read_settings, contents, files.GENERATION_CONFIG, files.GenerationOptions)
+    try_decode(files.read_settings, contents, files.TOKENIZER_CONFIG, files.SpecialTokens)
+    config = try_decode(files.read_settings, contents, files.CONFIG, dict[str, Any])
+    assert "auto_map" not in (config or {})
+    return config is not None
+
+
+def check_model(data: bytes) -> bool:
+    """Check Python's reader of model files. The C runtime has a fuzzer of its own."""
+    if (weights := try_decode(read_model_file, _write_scratch_file(data))) is None:
+        return False
+    assert weights.tensors.keys() == weights.config.layout.compact_shapes.keys()
+    find_runtime_file(weights)
+    return True
+
+
+def check_release(data: bytes) -> bool:
+    """Check that the words of a release's index are safe in the installer's scripts."""
+    with mock.patch.object(release, "_read_file", lambda *_: data):
+        origin = try_decode(release.read_origin, "folder")
+    if origin is None:
+        return False
+    for build in origin.index.builds.values():
+        assert all(shlex.quote(word) == word for word in (build.wheel, build.python, *build.archive.part_names))
+    return True
+
+
 def check_safetensors(data: bytes) -> bool:
     """Check that all users of the header parser get the same tensors, and that the safetensors library does too."""
     copies = try_decode(codec.read_tensor_file, data)
@@ -214,11 +302,15 @@ def check_safetensors(data: bytes) -> bool:
     return is_valid
 
 
-def _read_checkpoint(data: bytes) -> dict[str, bytes]:
+def _write_scratch_file(data: bytes) -> Path:
     file, path = _open_scratch_file()
     os.pwrite(file.fileno(), data, 0)
     os.ftruncate(file.fileno(), len(data))
-    with closing(open_safetensors(path)) as checkpoint:
+    return path
+
+
+def _read_checkpoint(data: bytes) -> dict[str, bytes]:
+    with closing(open_safetensors(_write_scratch_file(data))) as checkpoint:
         assert checkpoint.size_bytes <= len(data)
         buffers = {name: bytearray(tensor.size_bytes) for name, tensor in checkpoint.tensors.items()}
         for name, buffer in buffers.items():
@@ -244,4 +336,10 @@ TARGETS = {
     "message": Target(check_message, seeds.make_messages, mutate_msgpack),
     "ticket": Target(check_ticket, seeds.make_tickets, mutate_msgpack),
     "genesis": Target(check_genesis, seeds.make_geneses, mutate_msgpack),
+    "dataset": Target(check_dataset, seeds.make_datasets, mutate_msgpack),
+    "table": Target(check_table, seeds.make_tables),
+    "config": Target(check_config, seeds.make_configs, mutate_msgpack),
+    "family_files": Target(check_family_files, seeds.make_family_files, mutate_msgpack),
+    "model": Target(check_model, seeds.make_models, mutate_header),
+    "release": Target(check_release, seeds.make_releases),
 }

@@ -18,9 +18,6 @@ import atheris
 if TYPE_CHECKING:
     from testbed.fuzz.targets import Target
 
-INSTRUMENTED = ("spikemesh.swarm.codec", "spikemesh.checkpoint.io.safetensors_file", "testbed.reference_kernels")
-"""The fuzzer measures coverage in these modules, and in those that they import."""
-
 MEMORY_MB = 256
 """The memory that 10,000 consecutive inputs may allocate.
 
@@ -33,9 +30,7 @@ def load_targets() -> dict[str, Target]:
     # finder goes first, and leaves only the compiled module to that of the install.
     sys.meta_path.insert(0, PathFinder)
     with atheris.instrument_imports(include=["spikemesh", "testbed.reference_kernels"]):
-        for name in INSTRUMENTED:
-            importlib.import_module(name)
-    targets: dict[str, Target] = importlib.import_module("testbed.fuzz.targets").TARGETS
+        targets: dict[str, Target] = importlib.import_module("testbed.fuzz.targets").TARGETS
     return targets
 
 
