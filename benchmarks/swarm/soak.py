@@ -1,8 +1,9 @@
-"""Run real nodes behind emulated NATs and one bucket for an hour, under faults in a seeded random order.
+"""Play a public run with real members and guests behind emulated NATs for an hour, under faults in a seeded order.
 
 The faults are kills, partitions, full disks, flipped bits, an absent admin, a lost sealer, a ban and rollbacks. The
-soak passes if all digests are equal, exactly the right updates count, and memory and open files stay flat. The nodes
-publish noise instead of training. It needs root, iproute2 and nftables. With `--minutes 0`, each fault occurs once.
+soak passes if all digests are equal, exactly the right updates count, the guests get credit after each fault, and a
+sealer leaks no memory, files or disk space. The model is a quadratic loss. It needs root, iproute2 and nftables. With
+`--minutes 0`, each fault occurs once.
 """
 
 from __future__ import annotations

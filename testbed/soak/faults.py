@@ -18,7 +18,7 @@ from testbed.soak.processes import EXIT_DISK_FULL, SoakNode
 from testbed.soak.schedule import SEALERS, Fault, File, Kind
 from testbed.soak.world import BALLAST, World
 
-MAX_UPDATES_APART = 400
+MAX_UPDATES_APART = 150
 """The loser of a race between sealers must still have its deltas, so a partition stays within half the disk budget."""
 
 NUM_ROLLED_BACK = 20
@@ -28,29 +28,30 @@ NUM_DOOMED = 2
 
 
 def inject(world: World, fault: Fault) -> None:
-    """Play a fault, and wait until all members publish and receive updates again."""
+    """Play a fault, and wait until all workers publish and receive updates, and all guests get credit."""
     INJECTORS[fault.kind](world, fault)
     world.log("  healed")
     world.release()
-    counts = {node: node.num_acknowledged for node in world.members.values()}
-    world.wait("all members publish", lambda: all(node.num_acknowledged > count for node, count in counts.items()))
+    counts = {node: node.num_acknowledged for node in world.workers.values()}
+    world.wait("all workers publish", lambda: all(node.num_acknowledged > count for node, count in counts.items()))
     world.wait_until_spread()
+    world.wait_for_credit()
     world.activate("witness")  # Some leaks would show only in the node that seals.
     world.log("  recovered")
 
 
 def kill(world: World, fault: Fault) -> None:
-    node = world.members[fault.target]
     world.activate(fault.target)
-    node.kill()
-    world.sleep_until(world.elapsed_s + fault.duration_s)
-    world.restart(node)
+    for role in (fault.target, "unlucky"):
+        world.workers[role].kill()
+        world.sleep_until(world.elapsed_s + fault.duration_s / 2)
+        world.restart(world.workers[role])
 
 
 def partition(world: World, fault: Fault) -> None:
     """Cut a sealer off until it and another one have sealed histories of which neither extends the other."""
-    node = world.members[fault.target]
-    rivals = [world.members[role] for role in SEALERS if role != fault.target]
+    node = world.workers[fault.target]
+    rivals = [world.workers[role] for role in SEALERS if role != fault.target]
 
     def has_raced() -> bool:
         own = read_records(node.folder.path).manifest.history
@@ -59,7 +60,7 @@ def partition(world: World, fault: Fault) -> None:
 
     world.activate(fault.target)
     world.chores["limit"] = _limit_updates(world)
-    world.cut_off(node, *(world.members[role] for role in fault.bystanders))
+    world.cut_off(node, world.workers["unlucky"], *(world.workers[role] for role in fault.bystanders))
     world.sleep_until(world.elapsed_s + fault.duration_s)
     world.wait("two sealers race", has_raced)
     world.log("  two sealers have raced")
@@ -72,13 +73,18 @@ def _limit_updates(world: World) -> Iterator[None]:
     limit = sum(node.num_acknowledged for node in world.nodes) + MAX_UPDATES_APART
     while sum(node.num_acknowledged for node in world.nodes) < limit:
         yield
-    for node in world.members.values():
+    for node in world.workers.values():
         node.hold()
 
 
 def fill_disk(world: World, fault: Fault) -> None:
+    world.activate(fault.target)
+    for role in (fault.target, "unlucky"):
+        _fill_disk_of(world, world.workers[role])
+
+
+def _fill_disk_of(world: World, node: SoakNode) -> None:
     """Keep a disk full until its node has stopped, and has stopped again after a restart."""
-    node = world.members[fault.target]
     ballast = node.folder.path / BALLAST
 
     def fill_and_check() -> bool:
@@ -86,7 +92,6 @@ def fill_disk(world: World, fault: Fault) -> None:
             os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(ballast).free)
         return node.pid is None
 
-    world.activate(fault.target)
     node.expected_exit = EXIT_DISK_FULL
     world.wait(f"{node.name} stops on a full disk", fill_and_check)
     node.launch()
@@ -105,7 +110,7 @@ def flip_bit(world: World, fault: Fault) -> None:
 
 def _flip_in_folder(world: World, fault: Fault) -> None:
     """Damage a file while its node is down, because a running node reads some files only once a day."""
-    node = world.members[fault.target]
+    node = world.workers[fault.target]
     node.kill()
     manifest = read_records(node.folder.path).manifest.body
     digests = {
@@ -134,7 +139,7 @@ def _flip_in_folder(world: World, fault: Fault) -> None:
 
 def _flip_in_bucket(world: World, fault: Fault) -> None:
     """Damage a file that only a newcomer reads, and let one join."""
-    folder = world.members["witness"].folder
+    folder = world.workers["witness"].folder
     path = world.root / "bucket" / folder.read_run_id().hex() / "blobs" / folder.read_genesis().init_hash.hex()
     _flip(path, fault.position)
     visitor = world.join_by_bucket(f"visitor{len(world.nodes)}", "--no-train")
@@ -158,7 +163,7 @@ def _is_intact(path: Path) -> bool:
 
 def remove_admin(world: World, fault: Fault) -> None:
     """Take away the admin's node and key, until another sealer has taken over."""
-    admin = world.members["admin"]
+    admin = world.workers["admin"]
     keys = Path(os.environ[ADMIN_KEYS_VARIABLE])
     world.activate("admin")
     world.stop(admin)
@@ -170,7 +175,7 @@ def remove_admin(world: World, fault: Fault) -> None:
 
 
 def _wait_for_takeover(world: World, absent: SoakNode) -> None:
-    remote = world.members["remote"]
+    remote = world.workers["remote"]
     num_known = absent.statistics().num_records
 
     def has_new_seal() -> bool:
@@ -182,48 +187,53 @@ def _wait_for_takeover(world: World, absent: SoakNode) -> None:
 
 def lose_sealer(world: World, fault: Fault) -> None:
     """Lose the active sealer's machine for good, once the others have its updates. Replace it with a newcomer."""
-    lost = world.members["sealer"]
+    lost = world.workers["sealer"]
     world.settle()
     world.activate("sealer")
     lost.kill()
-    del world.members["sealer"]
+    del world.workers["sealer"]
     world.release()
     _wait_for_takeover(world, lost)
     newcomer = world.join("newcomer")
     world.wait_until_up(newcomer)
-    world.members["sealer"] = newcomer
+    world.workers["sealer"] = newcomer
     world.name_sealer(newcomer)
-    world.command(world.members["admin"], lambda run: run.remove_sealer(lost.key))
+    world.command(world.workers["admin"], lambda run: run.remove_sealer(lost.key))
 
 
 def ban(world: World, fault: Fault) -> None:
-    """Ban a member that is cut off and trains on. All that it has published until the cut must stay."""
+    _ban(world, fault.target, NUM_DOOMED)
+    _ban(world, "eve", 0)  # Without a sealer, a guest makes at most the update that was already due.
+
+
+def _ban(world: World, role: str, num_doomed: int) -> None:
+    """Ban a worker that is cut off and trains on. All that it has published until the cut must stay."""
     world.settle()
-    mallory = world.members["mallory"]
-    earlier = mallory.list_attempts()
-    world.cut_off(mallory)
+    node = world.workers[role]
+    earlier = node.list_attempts()
+    world.cut_off(node)
     world.release()
-    del world.members["mallory"]
-    outcome = world.command(world.members["admin"], lambda run: run.ban(mallory.key))
-    sealers = [world.members[role] for role in SEALERS]
+    del world.workers[role]
+    outcome = world.command(world.workers["admin"], lambda run: run.ban(node.key))
+    sealers = [world.workers[role] for role in SEALERS]
     world.wait(
         "all sealers have the ban",
-        lambda: all(node.statistics().num_decisions >= outcome.num_decisions for node in sealers),
+        lambda: all(sealer.statistics().num_decisions >= outcome.num_decisions for sealer in sealers),
     )
-    world.wait_for_updates(mallory, NUM_DOOMED)
+    world.wait_for_updates(node, num_doomed)
     world.cut_off()
-    world.wait("mallory receives the ban", lambda: mallory.statistics().role == "banned")
-    world.forbidden.update(mallory.list_attempts() - earlier)
+    world.wait(f"{role} receives the ban", lambda: node.statistics().role == "banned")
+    world.forbidden.update(node.list_attempts() - earlier)
 
 
 def roll_back(world: World, fault: Fault) -> None:
-    """Roll back from a state that all nodes share, while one of them is cut off and trains on."""
-    admin = world.members["admin"]
-    unaware = world.members[fault.target]
+    """Roll back from a state that all nodes share, while a member and a guest are cut off and train on."""
+    admin = world.workers["admin"]
+    unaware = world.workers[fault.target]
     doomed = _settle_for_rollback(world)
     old_id = read_records(admin.folder.path).manifest.body.rollback_id
-    earlier = {node: node.list_attempts() for node in world.members.values()}
-    world.cut_off(unaware)
+    earlier = {node: node.list_attempts() for node in world.workers.values()}
+    world.cut_off(unaware, world.workers["unlucky"])
     world.command(admin, lambda run: run.rollback(doomed[0].hex()))
     world.release()
     world.wait_for_updates(unaware, NUM_DOOMED)
@@ -233,7 +243,7 @@ def roll_back(world: World, fault: Fault) -> None:
     def has_restarted(node: SoakNode) -> bool:
         return node.read_attempt(node.acknowledged()[-1]).body.rollback_id != old_id
 
-    world.wait("all members continue after the rollback", lambda: all(map(has_restarted, earlier)))
+    world.wait("all workers continue after the rollback", lambda: all(map(has_restarted, earlier)))
     for node, attempts in earlier.items():
         later = node.list_attempts() - attempts
         world.forbidden.update(update for update in later if node.read_attempt(update).body.rollback_id == old_id)
@@ -241,7 +251,7 @@ def roll_back(world: World, fault: Fault) -> None:
 
 def _settle_for_rollback(world: World) -> list[bytes]:
     """Settle once the admin's node has the newest deltas, which it lacks after an absence. Return their updates."""
-    admin = world.members["admin"]
+    admin = world.workers["admin"]
     for _ in range(MAX_ROLLBACK_TRIES):
         world.settle()
         records = read_records(admin.folder.path)

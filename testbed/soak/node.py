@@ -1,13 +1,17 @@
-"""Run `spikemesh join` with a trainer that publishes noise, and keep a journal of what it publishes.
+"""Run `spikemesh join` with a toy model that needs no torch, and keep a journal of what it publishes.
 
 The hooks are those of `testbed.volunteers.join`. Their files are next to the node's folder, so that they survive a full
-or lost disk. Each record and its delta are saved there before they are published.
+or lost disk. Each update or pool is saved there with its delta before it is published or submitted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -17,83 +21,124 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
+from spikemesh.models.model_functions import LANGUAGE_MODEL
+from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta, pages
-from spikemesh.swarm.crdt import Record, Update
+from spikemesh.swarm.codec import pages
+from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
+from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.roles import sealer_choice
 from spikemesh.ui.cli import main
-from spikemesh.utils.coordinates import Vector
-from testbed.deltas import select_top_k
-from testbed.simulator.fixtures import GENESIS
-from testbed.volunteers.join import ACKNOWLEDGED, FakeTrainer, Gate
+from spikemesh.ui.cli.commands import join
+from testbed.simulator.guests import QuadraticModel
+from testbed.volunteers.join import ACKNOWLEDGED, FakeTrainer, Gate, instrument
 
-NUM_COORDINATES = 30_000
-"""A delta then has 11 kB, which is enough for a node that keeps them all to stand out."""
+NUM_COORDINATES = 50_000
+"""A delta then has 7 to 12 kB, which is enough for a node that keeps them all to stand out."""
 
-CACHED_PAGES = 6
+ROUND_S = 8.0
+"""With shorter rounds, nine nodes overload two slow cores."""
+
+THETA0 = np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32)
+TOY = QuadraticModel(THETA0 + 10)  # Even a long soak does not reach this optimum.
+MODEL = replace(
+    LANGUAGE_MODEL,
+    make_evaluator=lambda *_: TOY.compute_loss,
+    make_pooling_model=lambda *_: TOY.pooling,
+    estimate_typical_costs=None,
+)
+
+FAVORITE_VARIABLE = "SOAK_FAVORITE_SEALER"
+"""The key of the sealer that a guest asks first. Otherwise, chance could leave the witness without guests."""
+
+CACHED_PAGES = 3
 """The usual cache of the history would take the whole hour to fill, which looks like a leak."""
 
 
 class Attempt(msgspec.Struct):
-    """An update that a trainer has handed to its node."""
+    """An update that a trainer has handed to its node, or a pool that a sealer has signed."""
 
     body: Update
     delta: bytes
 
 
-class NoiseTrainer(FakeTrainer):
-    """Unlike its base class, it remembers no calls, and never repeats a delta after it has lost its state."""
+class ToyTrainer(FakeTrainer):
+    """Unlike its base class, it goes downhill, and never repeats a delta after it has lost its state."""
 
-    step_s = 1.2
+    step_s = ROUND_S / 8
 
     def __init__(self) -> None:
-        super().__init__(seed=0, inner_steps=2)
-        self.base = np.zeros(NUM_COORDINATES, np.float32)
-        self.live = self.base
-
-    def rebase(self, theta: Vector) -> None:
-        self.outer.reset(theta)
+        super().__init__(seed=0, inner_steps=8)
+        self.outer.reset(THETA0)
 
     def train_step(self, progress: float) -> StepReport:
+        self.live = self.base + TOY.make_changes(self.base, random.getrandbits(64))
+        self.rebased_on.clear()  # These would look like a leak.
         return StepReport(loss=1.0, num_tokens=2)
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
-        noise = np.random.default_rng().standard_normal(NUM_COORDINATES, np.float32) / 1000
-        kept = select_top_k(noise, 0.5)
-        delta = QuantizedDelta.from_values(noise[kept], kept, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
-        return RoundResult(delta=encode_delta(delta), weight=4096 // num_workers, num_tokens=8)
+        delta = TOY.make_delta(self.base, random.getrandbits(64))
+        return RoundResult(delta=delta, weight=WEIGHT_ONE // num_workers, num_tokens=8)
 
 
 def get_journal_path(folder: Path) -> Path:
     return folder.with_suffix(".journal")
 
 
+def log_attempt(journal: Path, record: Record, delta: bytes) -> None:
+    unfinished = journal / record.id.hex()
+    unfinished.write_bytes(msgspec.msgpack.encode(Attempt(record.body, bytes(delta))))
+    unfinished.rename(unfinished.with_suffix(".attempt"))
+
+
+def log_own_pools() -> None:
+    """Have this process log each pool that it signs, and mark the pool once its ledger has stored it."""
+    insert = Ledger.insert
+
+    def insert_and_log(ledger: Ledger, records: Sequence[Record], deltas: Mapping[bytes, bytes]) -> list[Record]:
+        folder = RunFolder(ledger.store.folder)
+        journal = get_journal_path(folder.path)
+        pools = [record for record in records if record.body.pool and record.body.signer == folder.read_node_id()]
+        for pool in pools:
+            log_attempt(journal, pool, deltas[pool.body.delta_hash])
+        stored = insert(ledger, records, deltas)
+        for pool in pools:
+            if pool in stored:
+                (journal / f"{pool.id.hex()}.pool").touch()
+        return stored
+
+    Ledger.insert = insert_and_log
+
+
 async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> Worker:
     journal = get_journal_path(session.folder.path)
     acknowledged = os.open(journal / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    publish = session.node.publish
 
-    async def publish_and_log(record: Record, delta: bytes) -> bool:
-        unfinished = journal / "unfinished"
-        unfinished.write_bytes(msgspec.msgpack.encode(Attempt(record.body, bytes(delta))))
-        unfinished.rename(journal / f"{record.id.hex()}.attempt")
-        is_published = await publish(record, delta)
-        if is_published:
+    async def send_and_log(send: Callable[..., Awaitable[bool | None]], record: Record, delta: bytes) -> bool:
+        log_attempt(journal, record, delta)
+        is_stored = await send(record, delta) is not False  # A guest's outbox never refuses, and returns None.
+        if is_stored:
             os.write(acknowledged, record.id)
-        return is_published
+        return is_stored
 
-    trainer = NoiseTrainer()
+    trainer = ToyTrainer()
     worker = Worker(
         node=session.node,
         loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer.learner, worker)),
         folder=session.folder.path,
     )
     worker.start_round = Gate(journal, worker).start_round
-    session.node.publish = publish_and_log
+    session.node.publish = partial(send_and_log, session.node.publish)
+    session.node.submitter.add = partial(send_and_log, session.node.submitter.add)
     return worker
 
 
 if __name__ == "__main__":
     pages.CACHED_PAGES = CACHED_PAGES
-    training_side.plan_device = lambda training, genesis: training
+    join.LANGUAGE_MODEL = MODEL
+    favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
+    sealer_choice.rank_sealers = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
+    log_own_pools()
+    instrument(cheap=True)
     training_side.make_worker = make_worker
     main()

@@ -63,24 +63,29 @@ def _observe(world: World) -> Observations:
     """Let the run come to rest, add two late joiners, stop all nodes and read their folders."""
     world.log("judging")
     world.chores.clear()
-    if world.members["restless"].pid is None:
-        world.members["restless"].launch()
+    if world.workers["restless"].pid is None:
+        world.workers["restless"].launch()
     joiners = [world.join("late", "--no-train"), world.join_by_bucket("late-remote", "--no-train")]
     world.settle(*joiners)
-    nodes = [*world.members.values(), *joiners]
+    nodes = [*world.workers.values(), *joiners]
     digests = {f"memory of {node.name}": node.statistics().digest for node in nodes}
     world.stop(*nodes)
     counted = {}
-    weights = {}
     for node in nodes:
         merged = read_merged_weights(node.folder.path)
         digests[f"folder of {node.name}"] = merged.digest.hex()
-        weights[node.name] = {record.id: record.weight for record in merged.records.iter_visible()}
-        counted[node.name] = set(weights[node.name])
-    digests["logged deltas"] = _add_logged_deltas(world, weights["witness"])
+        counted[node.name] = {record.id for record in merged.records.iter_visible()}
+    records = list(read_records(world.workers["witness"].folder.path).iter_visible())
+    digests["logged deltas"] = _add_logged_deltas(world, {record.id: record.weight for record in records})
+    members = [node for node in world.nodes if not node.is_guest]
+    guests = [node for node in world.nodes if node.is_guest]
     seen = Observations(
-        attempted={update for node in world.nodes for update in node.list_attempts()},
-        acknowledged={update for node in world.nodes for update in node.acknowledged()},
+        attempted={update for node in members for update in node.list_attempts()},
+        acknowledged={update for node in members for update in (*node.acknowledged(), *node.list_attempts("pool"))},
+        submitted=[
+            node.read_attempt(update).body for node in guests for update in node.list_attempts() - world.forbidden
+        ],
+        pools=[record.body for record in records if record.body.pool and record.share],
         forbidden=world.forbidden,
         num_crashes=sum(node.num_crashes for node in world.nodes),
         counted=counted,

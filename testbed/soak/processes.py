@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 import time
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ import msgspec
 from spikemesh.run.monitor.statistics import NodeStatistics
 from testbed.network.lab import Host
 from testbed.soak.node import Attempt, get_journal_path
+from testbed.soak.schedule import GUESTS
 from testbed.soak.verdict import Sample
 from testbed.volunteers.join import ACKNOWLEDGED, WAITING
 from testbed.volunteers.processes import ROOT, ControlledVolunteer
@@ -81,21 +83,29 @@ class SoakNode(ControlledVolunteer):
         path = self._path(ACKNOWLEDGED)
         return path.stat().st_size // 32 if path.exists() else 0
 
-    def list_attempts(self) -> set[bytes]:
-        return {bytes.fromhex(path.stem) for path in get_journal_path(self.folder.path).glob("*.attempt")}
+    @property
+    def is_guest(self) -> bool:
+        return self.name in GUESTS
+
+    def list_attempts(self, suffix: str = "attempt") -> set[bytes]:
+        """Return the ids in the journal. The suffix "pool" selects the pools that the node has stored."""
+        return {bytes.fromhex(path.stem) for path in get_journal_path(self.folder.path).glob(f"*.{suffix}")}
 
     def read_attempt(self, update: bytes) -> Attempt:
         return msgspec.msgpack.decode(self._path(f"{update.hex()}.attempt").read_bytes(), type=Attempt)
 
 
-def take_sample(pid: int, time_s: float, num_updates: int, is_sealing: bool) -> Sample:
+def take_sample(pid: int, disk: Path, time_s: float, num_updates: int, is_active: bool) -> Sample:
     """Measure what a process holds. Mapped files are left out of its memory, because the kernel can drop them."""
     process = Path("/proc", str(pid))
     fields = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+    used_bytes = shutil.disk_usage(disk).used  # This includes temporary files that have no name.
+    restore_bytes = sum(path.stat().st_size for path in disk.glob("restore-points/[!.]*"))  # These have a budget.
     return Sample(
         time_s=time_s,
         num_updates=num_updates,
-        is_sealing=is_sealing,
+        is_active=is_active,
+        disk_bytes=used_bytes - restore_bytes,
         memory_bytes=int(fields["RssAnon"].split()[0]) * 1024,
         num_files=len(list((process / "fd").iterdir())),
         num_threads=int(fields["Threads"]),

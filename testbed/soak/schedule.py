@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-SLOT_S = 75.0
+SLOT_S = 120.0
 """The planned time from one fault to the next. A fault that needs longer delays the others, and none is skipped."""
 
 
@@ -42,6 +42,9 @@ REPEATED = {
 """The kinds that fill the soak, and their relative frequencies."""
 
 SEALERS = ("admin", "sealer", "witness")
+GUESTS = {"loyal": "witness", "unlucky": "sealer", "eve": "witness"}
+"""Each guest, and the sealer that it asks first."""
+
 MORTALS = ("admin", "sealer", "remote")
 TARGETS = {
     Kind.KILL: MORTALS,
@@ -53,7 +56,10 @@ TARGETS = {
     Kind.BAN: ("mallory",),
     Kind.ROLLBACK: ("sealer", "witness", "restless"),
 }
-"""The roles that a fault can hit. The target of a rollback is cut off, and so receives the rollback late."""
+"""The members that a fault can hit. The target of a rollback is cut off, and so receives the rollback late.
+
+Each kill, partition, full disk, ban and rollback also hits a guest.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,5 +125,5 @@ def iter_background_kills(seed: int) -> Iterator[BackgroundKill]:
     rng = random.Random(f"kills {seed}")
     while True:
         is_during_start = rng.random() < 0.2
-        num_updates = 0 if is_during_start else rng.randint(5, 30)
+        num_updates = 0 if is_during_start else rng.randint(2, 12)
         yield BackgroundKill(num_updates, delay_s=rng.uniform(0, 4), down_s=rng.uniform(0, 8))

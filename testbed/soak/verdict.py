@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
+from itertools import combinations
 from statistics import median
+
+from spikemesh.swarm.crdt import Update
+from spikemesh.swarm.crdt.branches import KEY_PREFIX_BYTES, VECTOR_ENTRY
 
 MIN_JUDGED_S = 1800.0
 """In a shorter soak, caches are still filling, and growth is reported without a limit."""
@@ -14,17 +19,21 @@ MAX_FILES_GROWTH = 2
 MAX_THREADS_GROWTH = 4
 """A bounded thread pool starts its last threads only at its busiest moment, which can come late."""
 
+MAX_DISK_BYTES_PER_UPDATE = 1000
+"""The history grows with each update by design, but by far less than a delta."""
+
 MAX_OVER_BUDGET_BYTES = 1_000_000
 """The budget does not cover the initial weights, the chunks and the copies of records."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sample:
-    """What the witness holds at one moment. `is_sealing` says whether it has signed the current manifest."""
+    """What the witness holds at one moment. `is_active` says whether it pools, and has signed the current manifest."""
 
     time_s: float
     num_updates: int
-    is_sealing: bool
+    is_active: bool
+    disk_bytes: int
     memory_bytes: int
     num_files: int
     num_threads: int
@@ -35,9 +44,11 @@ class Observations:
     """The state at the end of a soak.
 
     Attributes:
-        attempted: The updates that trainers have handed to their nodes.
+        attempted: The updates that members' trainers have handed to their nodes, and the sealers' pools.
         acknowledged: Those for which the node has answered that they count.
         forbidden: Those that a ban or a rollback must have removed.
+        submitted: The guests' updates, without those that a ban or a rollback has ruled out.
+        pools: The pools in the model, without those of discarded branches.
         num_crashes: How often a process was killed or has stopped on a full disk.
         counted: The updates in the model of each node.
         digests: The digests in each node's memory and folder, and that of the sum of the logged deltas.
@@ -48,6 +59,8 @@ class Observations:
     attempted: Set[bytes]
     acknowledged: Set[bytes]
     forbidden: Set[bytes]
+    submitted: Sequence[Update]
+    pools: Sequence[Update]
     num_crashes: int
     counted: Mapping[str, Set[bytes]]
     digests: Mapping[str, str]
@@ -79,15 +92,44 @@ def judge(seen: Observations) -> list[Figure]:
     sources = f"in the memory and the folders of {len(seen.counted)} nodes, and from the sum of the logged deltas"
     return [
         Figure("digests", len(set(seen.digests.values())), "digests", 1, sources),
-        Figure("acknowledged", len(seen.acknowledged), "updates", None, "by a node to its trainer"),
+        Figure("acknowledged", len(seen.acknowledged), "updates", None, "updates of members, and pools"),
         Figure("must_count", len(required), "updates", None, "acknowledged, and neither banned nor rolled back"),
         Figure("lost", len(lost), "updates", 0, "must count, and are missing on some node"),
         Figure("wrongly_counted", len(wrong), "updates", 0, "banned, rolled back or unknown, and count on some node"),
         Figure("undecided", len(undecided), "updates", seen.num_crashes, "never acknowledged; at most one per crash"),
         Figure("alarms", len(seen.alarms), "lines", 0, "tracebacks, wrong sums and diverged peers in the nodes' logs"),
         Figure("over_budget", seen.over_budget_bytes, "bytes", MAX_OVER_BUDGET_BYTES, "blobs other than the history"),
+        *judge_credit(seen.submitted, seen.pools),
         *judge_growth(seen.samples),
     ]
+
+
+def judge_credit(submitted: Sequence[Update], pools: Sequence[Update]) -> list[Figure]:
+    """Compare the guests' journals with the entries of the pools.
+
+    A guest that misses a receipt offers its update to the next sealer. The update then counts at both if their pools
+    cross, as docs/design/pooling.md says. It must never count at a sealer that has the other pool.
+    """
+    made = {(update.signer, update.seq) for update in submitted}
+    credited = defaultdict(list)
+    for pool in pools:
+        for entry in pool.pool:
+            credited[entry.key, entry.seq] += [pool] * entry.num_updates
+    used = {update for update, holders in credited.items() if holders}
+    pairs = [pair for holders in credited.values() for pair in combinations(holders, 2)]
+    num_twice = sum(_knows(one, other) or _knows(other, one) for one, other in pairs)
+    return [
+        Figure("guests.submitted", len(made), "updates", None, "not after a ban, or on a model that was rolled back"),
+        Figure("guests.used", len(used & made) / len(made), "fraction", None, "of these, in a pool that still counts"),
+        Figure("guests.wrongly_credited", len(used - made), "updates", 0, "banned, rolled back or unknown"),
+        Figure("guests.credited_twice", num_twice, "updates", 0, "by one sealer, or by one that had the other's pool"),
+        Figure("guests.crossed", len(pairs) - num_twice, "updates", None, "credited by two sealers without contact"),
+    ]
+
+
+def _knows(pool: Update, other: Update) -> bool:
+    seqs = dict(VECTOR_ENTRY.iter_unpack(pool.version_vector or b""))
+    return pool.signer == other.signer or seqs.get(other.worker[:KEY_PREFIX_BYTES], 0) >= other.seq
 
 
 def judge_growth(samples: Sequence[Sample]) -> list[Figure]:
@@ -106,15 +148,19 @@ def judge_growth(samples: Sequence[Sample]) -> list[Figure]:
     early_bytes = median(sample.memory_bytes for sample in early)
     memory = median(sample.memory_bytes for sample in late) - early_bytes
     num_updates = median(sample.num_updates for sample in late) - median(sample.num_updates for sample in early)
+    disk = median(sample.disk_bytes for sample in late) - median(sample.disk_bytes for sample in early)
     # Connections and thread pools come and go, but a leak raises the minimum.
     files = min(sample.num_files for sample in late) - min(sample.num_files for sample in early)
     threads = min(sample.num_threads for sample in late) - min(sample.num_threads for sample in early)
-    num_idle = sum(not any(sample.is_sealing for sample in window) for window in (early, late))
+    num_idle = sum(not any(sample.is_active for sample in window) for window in (early, late))
     return [
         Figure("memory", early_bytes, "bytes", None, "median anonymous memory of that sealer in the second quarter"),
         compare("memory", memory, "bytes", MAX_MEMORY_GROWTH_BYTES, "median anonymous memory"),
         compare("memory_per_update", memory / max(1, num_updates), "bytes", None, "median anonymous memory"),
+        compare("disk_per_update", disk / max(1, num_updates), "bytes", MAX_DISK_BYTES_PER_UPDATE, "median used space"),
         compare("open_files", files, "files", MAX_FILES_GROWTH, "fewest open files"),
         compare("threads", threads, "threads", MAX_THREADS_GROWTH, "fewest threads"),
-        Figure("idle_quarters", num_idle, "quarters", 0 if is_judged else None, "of these two, without its own seal"),
+        Figure(
+            "idle_quarters", num_idle, "quarters", 0 if is_judged else None, "of these two, without its seal or pool"
+        ),
     ]

@@ -1,4 +1,4 @@
-"""The nodes of a soak, their network and their disks.
+"""The nodes of a soak's public run, their network and their disks.
 
 Each node is behind its own NAT and has its own small disk. These are the roles:
 
@@ -8,6 +8,9 @@ Each node is behind its own NAT and has its own small disk. These are the roles:
     remote     A member that has only the bucket.
     restless   A member that is killed again and again, during all other faults.
     mallory    A member with its own invite, which is banned and keeps running.
+    loyal      A guest of the witness, which is never restarted.
+    unlucky    A guest of the third sealer, which is killed, is cut off and has its disk filled.
+    eve        A guest of the witness, which is banned and keeps running.
 """
 
 from __future__ import annotations
@@ -21,39 +24,38 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
-import numpy as np
 
-from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.handle import Run
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
+from spikemesh.run.merged_weights import read_records
+from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
+from spikemesh.swarm.crdt import DEFAULT_INVITE
 from spikemesh.swarm.transport import PeerAddress
 from testbed.hang import HANG_S
 from testbed.machine import small_disk
 from testbed.network.lab import Lab, both_ways
 from testbed.network.servers import RelayProcess
-from testbed.soak.node import NUM_COORDINATES
+from testbed.soak.node import FAVORITE_VARIABLE, MODEL, ROUND_S, THETA0
 from testbed.soak.processes import SoakNode, take_sample
-from testbed.soak.schedule import SEALERS, iter_background_kills
+from testbed.soak.schedule import GUESTS, SEALERS, iter_background_kills
 from testbed.soak.verdict import Sample
 from testbed.volunteers.join import create_fake_run
 
 Result = TypeVar("Result")
 
-BUDGET_BYTES = 11_000_000
-"""About 1,000 deltas, so that every node deletes deltas for most of an hour."""
+BUDGET_BYTES = 6_000_000
+"""About 500 deltas, so that every node deletes deltas for most of an hour."""
 
 BALLAST = ".ballast"
 POLL_S = 0.25
 SAMPLE_S = 5.0
 LOSS = 0.01
 DELAY_S = 0.01
-MODEL = replace(LANGUAGE_MODEL, make_evaluator=lambda genesis, config, settings: lambda theta: 1.0)
 
 
 class World:
@@ -63,7 +65,7 @@ class World:
     so between a mount and the registration of its cleanup.
 
     Attributes:
-        members: The nodes that must converge, by role.
+        workers: The members and guests that must converge, by role.
         nodes: All nodes that have ever run.
         forbidden: The updates that a ban or a rollback must have removed.
         samples: The measurements of the witness.
@@ -72,7 +74,7 @@ class World:
 
     def __init__(self, root: Path, stack: ExitStack, interrupt: threading.Event) -> None:
         self.root = root
-        self.members: dict[str, SoakNode] = {}
+        self.workers: dict[str, SoakNode] = {}
         self.nodes: list[SoakNode] = []
         self.forbidden: set[bytes] = set()
         self.samples: list[Sample] = []
@@ -103,29 +105,36 @@ class World:
         """Create the run, start all roles, and let them train."""
         (self.root / "text.txt").write_text("The trainer ignores this text.\n" * 1000)
         admin = self._add_node("admin", str(self.root / "admin"), "--relay", self._relay.url)
-        create_fake_run(admin.folder.path, np.linspace(-1, 1, NUM_COORDINATES, dtype=np.float32))
-        self.members["admin"] = admin
+        create_fake_run(admin.folder.path, THETA0, is_public=True, round_s=ROUND_S)
+        self.workers["admin"] = admin
         self.restart(admin)
-        self.members["witness"] = self.join("witness", "--bucket", str(self.root / "bucket"))
-        self.members["sealer"] = self.join("sealer")
-        self.members["restless"] = self.join("restless")
-        self.members["mallory"] = self.join("mallory", ticket=self.command(admin, lambda run: run.invite("mallory")))
-        self.wait_until_up(*self.members.values())
-        self.members["remote"] = self.join_by_bucket("remote")
-        self.name_sealer(self.members["witness"])
-        self.name_sealer(self.members["sealer"])
-        self.wait_until_up(self.members["remote"])
-        self.wait("a first seal", lambda: all(node.statistics().num_sealed for node in self.members.values()))
+        self.workers["witness"] = self.join("witness", "--bucket", str(self.root / "bucket"))
+        self.workers["sealer"] = self.join("sealer")
+        self.workers["restless"] = self.join("restless")
+        self.workers["mallory"] = self.join("mallory", ticket=self.command(admin, lambda run: run.invite("mallory")))
+        self.wait_until_up(*self.workers.values())
+        self.workers["remote"] = self.join_by_bucket("remote")
+        self.name_sealer(self.workers["witness"])
+        self.name_sealer(self.workers["sealer"])
+        for name in GUESTS:
+            self.workers[name] = self.join(name, ticket=admin.wait_for_ticket())
+        self.wait_until_up(*self.workers.values())
+        self.wait_for_credit()
+        self.wait("a first seal", lambda: all(node.statistics().num_sealed for node in self.workers.values()))
         self.chores["kills"] = self._kill_in_background(seed)
         self.chores["samples"] = self._sample_witness()
 
     def join(self, name: str, *options: str, ticket: str | None = None) -> SoakNode:
-        node = self._add_node(name, ticket or self.members["admin"].wait_for_ticket(), *options)
+        """Start a new node, which by default is a member."""
+        node = self._add_node(name, ticket or self._get_member_ticket(), *options)
         node.launch()
         return node
 
+    def _get_member_ticket(self) -> str:
+        return Run(self.workers["admin"].folder, MODEL).get_ticket(DEFAULT_INVITE)
+
     def join_by_bucket(self, name: str, *options: str) -> SoakNode:
-        ticket = decode_ticket(self.members["witness"].wait_for_ticket())
+        ticket = decode_ticket(self._get_member_ticket())
         nobody = PeerAddress(id=ticket.peers[0].id, addresses=())
         text = encode_ticket(ticket.run_id, [nobody], invite=ticket.invite, relays="none")
         return self.join(name, "--bucket", str(self.root / "bucket"), *options, ticket=text)
@@ -135,9 +144,11 @@ class World:
         folder.mkdir()
         self._stack.enter_context(small_disk(folder, "128m"))
         keys = os.environ[ADMIN_KEYS_VARIABLE] if name == "admin" else "/nonexistent"
-        common = ["--name", name, "--keep-gb", str(BUDGET_BYTES / 1e9), "--data", str(self.root / "text.txt")]
+        common = ["--name", name, f"--set=keep-gb={BUDGET_BYTES / 1e9}", "--data", str(self.root / "text.txt")]
         host = self._lab.host(name, nat=True)
-        node = SoakNode(folder, host, source, [*common, "--json-lines", *options], [f"{ADMIN_KEYS_VARIABLE}={keys}"])
+        favorite = self.workers[GUESTS[name]].key if name in GUESTS else ""
+        environment = [f"{ADMIN_KEYS_VARIABLE}={keys}", f"{FAVORITE_VARIABLE}={favorite}"]
+        node = SoakNode(folder, host, source, [*common, "--json-lines", *options], environment)
         self._stack.callback(_kill_and_copy, node)
         self.nodes.append(node)
         self.cut_off(*self._cut)  # This adds the new host to the delay line.
@@ -174,12 +185,12 @@ class World:
         return future.result()
 
     def name_sealer(self, node: SoakNode) -> None:
-        self.command(self.members["admin"], lambda run: run.add_sealer(node.key))
+        self.command(self.workers["admin"], lambda run: run.add_sealer(node.key))
 
     def activate(self, role: str) -> None:
         """If this role is a sealer, have it seal now. It then has the first turn."""
         if role in SEALERS:
-            self.command(self.members[role], Run.sync)
+            self.command(self.workers[role], Run.sync)
 
     # --- Waiting
 
@@ -209,42 +220,53 @@ class World:
         target = node.num_acknowledged + count
         self.wait(f"{node.name} publishes", lambda: node.num_acknowledged >= target)
 
+    def wait_for_credit(self) -> None:
+        """Wait until the witness has a pool that credits each guest for an update that it has not made yet."""
+        counts = {node: len(node.list_attempts()) for node in self.workers.values() if node.is_guest}
+
+        def has_credit(node: SoakNode) -> bool:
+            entry = read_records(self.workers["witness"].folder.path).guests.get(node.folder.read_node_id())
+            return entry is not None and entry.num_updates > 0 and entry.seq > counts[node]
+
+        for node in counts:
+            self.wait(f"{node.name} gets credit", lambda node=node: has_credit(node))
+
     def wait_until_spread(self) -> None:
-        """Wait until every member has as many updates of each member as their signer has now."""
-        counts = {node.key: node.statistics().num_own_updates for node in self.members.values()}
+        """Wait until every worker has as many updates of each member as their signer has now."""
+        counts = {node.key: node.statistics().num_own_updates for node in self.workers.values() if not node.is_guest}
 
         def has_all(node: SoakNode) -> bool:
             status = node.read_status()
             shares = {} if status is None else {share.id: share.num_updates for share in status.workers}
             return all(shares.get(key, 0) >= count for key, count in counts.items())
 
-        for node in self.members.values():
+        for node in self.workers.values():
             self.wait(f"{node.name} has everyone's updates", lambda node=node: has_all(node))
 
     def settle(self, *followers: SoakNode) -> None:
-        """Hold all trainers, and wait until the members and `followers` have the same records. This ignores sums."""
-        members = list(self.members.values())
-        for node in members:
+        """Hold all trainers, and wait until the workers and `followers` have the same records. This ignores sums."""
+        workers = list(self.workers.values())
+        for node in workers:
             node.hold()
-        self.wait("all trainers are held", lambda: all(node.is_held for node in members))
+        self.wait("all trainers are held", lambda: all(node.is_held for node in workers))
         held_s = time.time()
 
         def is_settled() -> bool:
-            reports = [node.read_status(held_s) for node in (*members, *followers)]
-            if any(report is None or report.is_about_to_average for report in reports):
+            reports = [node.read_status(held_s) for node in (*workers, *followers)]
+            if any(report is None or report.is_about_to_average or _expects_pool(report) for report in reports):
                 return False
             return len({report.set_digest for report in reports}) == 1
 
         self.wait("all nodes have the same records", is_settled)
 
     def release(self) -> None:
-        for node in self.members.values():
+        for node in self.workers.values():
             node.release()
 
     # --- Chores
 
     def _kill_in_background(self, seed: int) -> Iterator[None]:
-        node = self.members["restless"]
+        node = self.workers["restless"]
         for kill in iter_background_kills(seed):
             target = node.num_acknowledged + kill.num_updates
             while node.num_acknowledged < target:
@@ -257,10 +279,11 @@ class World:
             node.launch()
 
     def _sample_witness(self) -> Iterator[None]:
-        node = self.members["witness"]
+        node = self.workers["witness"]
         while node.pid is not None:
             status = node.statistics()
-            sample = take_sample(node.pid, self.elapsed_s, status.num_records, status.sealers[0] == status.id)
+            is_active = status.sealers[0] == status.id and status.pooling.num_recent_used > 0
+            sample = take_sample(node.pid, node.folder.path, self.elapsed_s, status.num_records, is_active)
             self.samples.append(sample)
             with (self.root / "samples.jsonl").open("ab") as file:
                 file.write(msgspec.json.encode(sample) + b"\n")
@@ -270,6 +293,12 @@ class World:
         end_s = self.elapsed_s + duration_s
         while self.elapsed_s < end_s:
             yield
+
+
+def _expects_pool(status: NodeStatistics) -> bool:
+    if status.guest is not None:
+        return status.guest.num_pending > 0
+    return status.pooling is not None and status.pooling.num_queued > 0
 
 
 def _kill_and_copy(node: SoakNode) -> None:

@@ -5,27 +5,34 @@ from __future__ import annotations
 import subprocess
 import sys
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from spikemesh.swarm.crdt.branches import encode_version_vector
+from testbed.simulator.fixtures import make_pool_update, make_update, peer_id
 from testbed.soak.processes import take_sample
 from testbed.soak.verdict import Observations, Sample, judge
 
 GOOD = b"good"
 BANNED = b"banned"
 UNDECIDED = b"undecided"
+POOL = make_pool_update(1, 1, [peer_id(9)])[0].body
+CROSSING_POOL = make_pool_update(2, 1, [peer_id(9)], version_vector=b"")[0].body
+LATER_POOL = make_pool_update(3, 1, [peer_id(9)], version_vector=encode_version_vector([CROSSING_POOL]))[0].body
 
 
 def make_samples(
-    minutes: int = 60, leak_bytes: int = 0, leaked_files: int = 0, leaked_threads: int = 0
+    minutes: int = 60, leak_bytes: int = 0, leaked_files: int = 0, leaked_threads: int = 0, disk_bytes: int = 600
 ) -> list[Sample]:
-    """Return samples with a warm-up and some noise. `leak_bytes` is per update, and the other leaks are per hour."""
+    """Return samples with a warm-up and some noise. Bytes are per update, and the other leaks are per hour."""
     return [
         Sample(
             time_s=5 * index,
             num_updates=12 * index,
-            is_sealing=index % 3 == 0,
+            disk_bytes=12 * index * disk_bytes,
+            is_active=index % 3 == 0,
             memory_bytes=min(index, 100) * 500_000 + index % 7 * 1_000_000 + 12 * index * leak_bytes,
             num_files=20 + index % 9 + index * leaked_files // 720,
             num_threads=15 + index % 4 + index * leaked_threads // 720,
@@ -38,6 +45,8 @@ HEALTHY = Observations(
     attempted={GOOD, BANNED, UNDECIDED},
     acknowledged={GOOD, BANNED},
     forbidden={BANNED},
+    submitted=[make_update(9, 1)[0].body],
+    pools=[POOL, CROSSING_POOL],
     num_crashes=1,
     counted={"one": {GOOD}, "other": {GOOD}},
     digests={"one": "ab", "other": "ab", "logged deltas": "ab"},
@@ -55,10 +64,14 @@ BUGS = [
     ("digests", {"digests": {"one": "ab", "other": "ab", "logged deltas": "cd"}}),
     ("alarms", {"alarms": ["one: Traceback"]}),
     ("over_budget", {"over_budget_bytes": 2_000_000}),
+    ("guests.wrongly_credited", {"submitted": [make_update(9, 2)[0].body]}),
+    ("guests.credited_twice", {"pools": [POOL, POOL]}),
+    ("guests.credited_twice", {"pools": [CROSSING_POOL, LATER_POOL]}),
+    ("growth.disk_per_update", {"samples": make_samples(disk_bytes=2000)}),
     ("growth.memory", {"samples": make_samples(leak_bytes=1500)}),
     ("growth.open_files", {"samples": make_samples(leaked_files=8)}),
     ("growth.threads", {"samples": make_samples(leaked_threads=12)}),
-    ("idle_quarters", {"samples": [replace(sample, is_sealing=False) for sample in make_samples()]}),
+    ("idle_quarters", {"samples": [replace(sample, is_active=False) for sample in make_samples()]}),
 ]
 
 
@@ -99,7 +112,7 @@ def test_samples_show_what_a_real_process_leaks() -> None:
     with subprocess.Popen([sys.executable, "-c", LEAK], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         for _ in range(2):
             process.stdout.readline()
-            samples.append(take_sample(process.pid, 0.0, 0, False))
+            samples.append(take_sample(process.pid, Path(), 0.0, 0, False))
             process.stdin.write(b"\n")
             process.stdin.flush()
     before, after = samples
