@@ -20,8 +20,8 @@ from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.inference import Runtime
 from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
+from testbed.runtime import programs
 from tests.compatibility.generate import ROOT, score_in_torch
-from tests.runtime import programs
 from tests.ui.cli.conftest import Run, run
 
 __all__ = ["run"]

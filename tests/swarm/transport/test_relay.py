@@ -14,7 +14,13 @@ from spikemesh.swarm.transport.dialing import NUM_PROMPT_SWEEPS, SWEEP_PERIOD_S,
 from spikemesh.swarm.transport.p2p import P2PTransport
 from spikemesh.swarm.transport.relays import PUBLIC_RELAYS_VARIABLE, Relays, resolve_relays
 from testbed.hang import HANG_S
-from testbed.network.relay import Relay
+from tests.swarm.transport.world import ask, eventually
+
+
+def make_relay():
+    from testbed.network.relay import Relay  # It needs aiohttp, which `make test` does not install.
+
+    return Relay()
 
 
 def relayed_address(url, node):
@@ -22,77 +28,63 @@ def relayed_address(url, node):
 
 
 @pytest.mark.long
-def test_request_through_relay(p2p_world, run):
-    async def scenario(world):
-        async def handler(peer, request):
-            return peer + request
+async def test_request_through_relay(world):
+    async def handler(peer, request):
+        return peer + request
 
-        relay = Relay()
-        async with relay.listening("127.0.0.1", 0) as url:
-            b = await world.start_node(handler, relay_urls=[url])
-            assert await b.wait_for_relay(timeout_s=HANG_S)
-            a = await world.start_node(relay_urls=[url])  # It dials before its own relay connection is ready.
-            message = world.rng.randbytes(1 << 20)
-            reply = await a.request(relayed_address(url, b), message, timeout_s=HANG_S, max_reply_bytes=2 << 20)
-            assert reply == a.address.id + message
-            assert relay.num_forwarded > 2
-
-    run(p2p_world, scenario)
+    relay = make_relay()
+    async with relay.listening("127.0.0.1", 0) as url:
+        b = await world.start_node(handler, relay_urls=[url])
+        assert await b.wait_for_relay(timeout_s=HANG_S)
+        a = await world.start_node(relay_urls=[url])  # It dials before its own relay connection is ready.
+        message = world.rng.randbytes(1 << 20)
+        reply = await ask(a, relayed_address(url, b), message, max_reply_bytes=2 << 20)
+        assert reply == a.address.id + message
+        assert relay.num_forwarded > 2
 
 
 @pytest.mark.long
-def test_node_works_directly_while_its_relays_are_silent(p2p_world, run):
+async def test_node_works_directly_while_its_relays_are_silent(world):
     """This is a network without internet access. The relay never answers, so waiting for it would hang."""
-
-    async def scenario(world):
-        writers = []
-        server = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
-        urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]
-        a = await world.start_node(relay_urls=urls)
-        b = await world.start_node(relay_urls=urls)
-        assert b.address.relay_url is None
-        assert not await a.wait_for_relay(timeout_s=0.1)
-        assert await a.request(b.address, b"direct", timeout_s=HANG_S, max_reply_bytes=9) == b"direct"
-        assert a.statistics().routes == {b.address.id: "direct"}
-        server.close()
-        for writer in writers:
-            writer.close()
-
-    run(p2p_world, scenario)
+    writers = []
+    server = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
+    urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]
+    a = await world.start_node(relay_urls=urls)
+    b = await world.start_node(relay_urls=urls)
+    assert b.address.relay_url is None
+    assert not await a.wait_for_relay(timeout_s=0.1)
+    assert await ask(a, b.address, b"direct") == b"direct"
+    assert a.statistics().routes == {b.address.id: "direct"}
+    server.close()
+    for writer in writers:
+        writer.close()
 
 
 @pytest.mark.long
-def test_sweep_reaches_last_relay_after_request_has_given_up(p2p_world, run, eventually):
-    async def scenario(world):
-        async with AsyncExitStack() as stack:
-            urls = [await stack.enter_async_context(Relay().listening("127.0.0.1", 0)) for _ in range(4)]
-            b = await world.start_node(relay_urls=urls[-1:])
-            assert await b.wait_for_relay(timeout_s=HANG_S)
-            a = await world.start_node(relay_urls=urls, contacts={b.address.id})
-            moved = relayed_address(urls[0], b)
-            with pytest.raises(PeerUnreachable):
-                await a.request(moved, b"", timeout_s=0.1, max_reply_bytes=9)
-            await eventually(lambda: a.statistics().num_connections)
-            assert await a.request(moved, b"found", timeout_s=HANG_S, max_reply_bytes=9) == b"found"
-            assert a.statistics().num_connections_opened == 1
-
-    run(p2p_world, scenario)
+async def test_sweep_reaches_last_relay_after_request_has_given_up(world):
+    async with AsyncExitStack() as stack:
+        urls = [await stack.enter_async_context(make_relay().listening("127.0.0.1", 0)) for _ in range(4)]
+        b = await world.start_node(relay_urls=urls[-1:])
+        assert await b.wait_for_relay(timeout_s=HANG_S)
+        a = await world.start_node(relay_urls=urls, contacts={b.address.id})
+        moved = relayed_address(urls[0], b)
+        with pytest.raises(PeerUnreachable):
+            await ask(a, moved, b"", timeout_s=0.1)
+        await eventually(lambda: a.statistics().num_connections)
+        assert await ask(a, moved, b"found") == b"found"
+        assert a.statistics().num_connections_opened == 1
 
 
 @pytest.mark.long
-def test_other_node_at_peers_address_does_not_hide_peer(p2p_world, run):
+async def test_other_node_at_peers_address_does_not_hide_peer(world):
     """The other node answers first, because the peer's home relay is tried only after a delay."""
-
-    async def scenario(world):
-        async with Relay().listening("127.0.0.1", 0) as wrong_url, Relay().listening("127.0.0.1", 0) as url:
-            b = await world.start_node(relay_urls=[url])
-            assert await b.wait_for_relay(timeout_s=HANG_S)
-            other = await world.start_node()
-            a = await world.start_node(relay_urls=[wrong_url, url], contacts={b.address.id})
-            address = PeerAddress(id=b.address.id, addresses=other.address.addresses)
-            assert await a.request(address, b"found", timeout_s=HANG_S, max_reply_bytes=9) == b"found"
-
-    run(p2p_world, scenario)
+    async with make_relay().listening("127.0.0.1", 0) as wrong_url, make_relay().listening("127.0.0.1", 0) as url:
+        b = await world.start_node(relay_urls=[url])
+        assert await b.wait_for_relay(timeout_s=HANG_S)
+        other = await world.start_node()
+        a = await world.start_node(relay_urls=[wrong_url, url], contacts={b.address.id})
+        address = PeerAddress(id=b.address.id, addresses=other.address.addresses)
+        assert await ask(a, address, b"found") == b"found"
 
 
 def test_sweeps_are_rare_and_only_for_known_peers():
@@ -120,22 +112,18 @@ def test_failed_sweeps_of_only_the_latest_peers_are_remembered():
 
 
 @pytest.mark.long
-def test_only_own_relay_is_contacted(p2p_world, run):
+async def test_only_own_relay_is_contacted(world):
     """A peer can advertise any URL, so following it would let the peer make this node connect anywhere."""
-
-    async def scenario(world):
-        own = Relay()
-        other = Relay()
-        async with own.listening("127.0.0.1", 0) as own_url, other.listening("127.0.0.1", 0) as other_url:
-            b = await world.start_node(relay_urls=[other_url])
-            a = await world.start_node(relay_urls=[own_url], contacts={b.address.id})
-            assert await a.wait_for_relay(timeout_s=HANG_S) and await b.wait_for_relay(timeout_s=HANG_S)
-            with pytest.raises(PeerUnreachable):
-                await a.request(relayed_address(other_url, b), b"", timeout_s=2, max_reply_bytes=9)
-            assert await a.request(b.address, b"direct", timeout_s=HANG_S, max_reply_bytes=9) == b"direct"
-            assert own.num_clients == other.num_clients == 1
-
-    run(p2p_world, scenario)
+    own = make_relay()
+    other = make_relay()
+    async with own.listening("127.0.0.1", 0) as own_url, other.listening("127.0.0.1", 0) as other_url:
+        b = await world.start_node(relay_urls=[other_url])
+        a = await world.start_node(relay_urls=[own_url], contacts={b.address.id})
+        assert await a.wait_for_relay(timeout_s=HANG_S) and await b.wait_for_relay(timeout_s=HANG_S)
+        with pytest.raises(PeerUnreachable):
+            await ask(a, relayed_address(other_url, b), b"", timeout_s=2)
+        assert await ask(a, b.address, b"direct") == b"direct"
+        assert own.num_clients == other.num_clients == 1
 
 
 def test_invalid_relay_url_is_rejected():

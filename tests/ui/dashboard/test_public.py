@@ -24,6 +24,8 @@ from tests.shared import build_once
 from tests.ui.dashboard.conftest import HOSTILE_NAME
 from tests.ui.dashboard.test_public_page import HOSTILE_TEXT, parse_state
 
+pytestmark = pytest.mark.long
+
 
 def read_state(path: Path) -> Any:
     return parse_state(path.read_text("utf-8"))
@@ -57,7 +59,6 @@ def recruited(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
     return build_once(tmp_path_factory, "public-canary", train)
 
 
-@pytest.mark.long
 def test_page_recruits_a_guest_and_reveals_nothing_else(recruited: Path) -> None:
     path = recruited / "founder-site" / "index.html"
     html = path.read_text("utf-8")
@@ -81,7 +82,6 @@ def test_page_recruits_a_guest_and_reveals_nothing_else(recruited: Path) -> None
     assert sys.platform == "win32" or path.stat().st_mode & 0o044, "a web server can read it"
 
 
-@pytest.mark.long
 def test_card_credits_the_guest_and_names_only_the_host_of_the_data(recruited: Path, tmp_path: Path) -> None:
     spikemesh.export_hf(recruited / "founder", tmp_path / "model")
     card = (tmp_path / "model" / "README.md").read_text("utf-8")
