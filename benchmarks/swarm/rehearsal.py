@@ -1,12 +1,12 @@
 """Play a public run from an empty folder to an exported model, with only the commands of the organizer's guide.
 
-Two sealers and seven guests are real processes in an emulated network. The guests are behind NATs, and type only the
-two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or go. The run meets a
-partition and an outage of its data server, and gets a larger budget.
+All nodes are real processes with default settings, in an emulated network. The organizer has one PC behind a NAT, and
+seven guests type the two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or
+go. The data server fails, the organizer's PC sleeps, a second sealer joins, and the network is split. The organizer
+raises the budget and lowers the learning rate. One tuned AdamW worker then trains until it reaches the swarm's loss.
 
-    short   Train `nano` for ten minutes on two cores, and compare it with centralized training, which is cached.
-    full    Train `storybook` on its whole budget.
-    clean   The same without the attack, the departures, the outage and the partition.
+    short   Train `nano` on 2 million tokens.
+    long    Train `storybook` on 8 million tokens, like the shipped model.
 
 The first rehearsal also builds the wheels and installs them eight times, which takes 15 minutes and 15 GB in
 build/rehearsal. The logs, the page and the exported models stay in build/rehearsal/VERSION. It needs root, iproute2,
@@ -16,96 +16,74 @@ nftables, micromamba, and the packages that `make test-windows` asks for.
 from __future__ import annotations
 
 import argparse
-import multiprocessing
 import shutil
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.common.cache import Rerun, add_rerun_option, describe_training, load_or_measure
+from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
 from benchmarks.model.ladder_parts.lab import BPB
-from benchmarks.swarm.rehearsal_parts.baseline import train_centralized
+from benchmarks.swarm.rehearsal_parts.baseline import make_lone_curve
 from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import Plan, Rehearsal
-from benchmarks.swarm.rehearsal_parts.world import Crowd
-from spikemesh.lm.presets import load_preset
+from benchmarks.swarm.rehearsal_parts.work import count_used_tokens
+from benchmarks.swarm.rehearsal_parts.world import World
 from spikemesh.models.evaluation import evaluate
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from testbed.network.lab import find_missing_requirement
 
 CACHE = ROOT / "build" / "rehearsal"
-SHORT_TOKENS = 2_000_000
-SHORT_ROUND_S = 8.0
-LONG_ROUND_S = 60.0
-"""The default rounds would leave each guest only a few steps, because all nodes share one small machine."""
-BATCH_FACTORS = (1, 4)
-"""The baseline gets the better of these multiples of a worker's batch."""
-TARGET_RATIO = 1.06
+VERSIONS = {"short": ("nano", 2_000_000), "long": ("storybook", 8_000_000)}
+MIN_USED_SHARE = 0.9
+MIN_EFFICIENCY = 0.5
 
 
-def make_plan(version: str, stories: Path) -> Plan:
-    if version == "short":
-        return Plan(preset="nano", round_s=SHORT_ROUND_S, num_tokens=SHORT_TOKENS, stories=stories)
-    config = load_preset("storybook").train
-    return Plan(
-        preset="storybook",
-        round_s=LONG_ROUND_S,
-        num_tokens=config.budget_tokens,
-        stories=stories,
-        has_faults=version == "full",
-    )
-
-
-def play(report: Report, plan: Plan, output: Path) -> None:
-    shutil.rmtree(output, ignore_errors=True)
-    output.mkdir(parents=True)
-    with ExitStack() as stack:
-        host = stack.enter_context(serve_installer(CACHE))
-        start_s = time.monotonic()
-        world = Crowd(stack, CACHE, output, [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"])
-        rehearsal = Rehearsal(world, plan, host)
-        rehearsal.play()
-        duration_s = time.monotonic() - start_s - rehearsal.install_s
-
+def report_run(report: Report, rehearsal: Rehearsal) -> None:
     final = rehearsal.final
-    server = final["server"]
+    organizer = final["organizer"]
     digests = {stats.digest for stats in final.values()}
     report.at_most("digests", len(digests), "digests", target=1, note=f"among {', '.join(final)}")
-    report.record("duration", duration_s / 60, "minutes", note="from the plan to the export, without installing")
-    report.record("tokens", server.num_tokens, "tokens", note=f"in {server.num_trained_updates} updates")
-    report.record("averaged", server.num_averaged, "pools", note=f"of {server.num_pools}, because of the partition")
-    for name, stats in final.items():
-        if stats.guest is not None:
-            note = f"{stats.guest.num_unused} of {stats.guest.num_submitted} were not used"
-            report.at_least(f"credit.{name}", stats.guest.num_credited_updates, "updates", target=1, note=note)
-    for point in server.validation_curve:
-        report.record(f"validation.{point.num_tokens}", point.bits_per_byte, BPB, note="as signed by a sealer")
+    report.record("tokens", organizer.num_tokens, "tokens", note=f"in {organizer.num_trained_updates} updates")
+    report.record("round", organizer.pooling.round_s, "s", note="the default")
+    note = f"the partition averaged {organizer.num_averaged} and discarded {organizer.num_discarded}"
+    report.record("pools", organizer.num_pools, "pools", note=note)
 
 
-def measure_centralized(plan: Plan, run: Path, rerun: Rerun) -> list[float]:
-    """Return the test loss for each of `BATCH_FACTORS`."""
+def report_work(report: Report, world: World, rehearsal: Rehearsal) -> int:
+    """Report how much of the honest guests' work was used, and return the tokens that were spent on the model."""
+    used = count_used_tokens(world.output / "run")
+    honest = {guest.name: meter for guest, meter in rehearsal.meters.items() if guest is not world.attacker}
+    for name, meter in honest.items():
+        note = f"of {meter.num_tokens} tokens; it was paused for {meter.seconds['paused']:.0f} s"
+        report.record(f"used.{name}", used[meter.key] / meter.num_tokens, "share", note=note)
+    num_trained = sum(meter.num_tokens for meter in honest.values())
+    num_used = sum(used[meter.key] for meter in honest.values())
+    note = f"of the {num_trained} tokens that the honest guests trained on"
+    report.at_least("used", num_used / num_trained, "share", target=MIN_USED_SHARE, note=note)
+    # The attacker trains honestly at first, and the model keeps that work.
+    return num_trained + used[rehearsal.meters[world.attacker].key]
 
-    def measure() -> dict[str, list[float]]:
-        with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
-            losses = pool.map(partial(train_centralized, run, plan.stories, plan.num_tokens), BATCH_FACTORS)
-            return {"bits_per_byte": list(losses)}
 
-    preset = load_preset(plan.preset)
-    inputs = {"model": preset.model.to_dict(), "train": describe_training(preset.train)}
-    inputs |= {"num_tokens": plan.num_tokens, "batch_factors": BATCH_FACTORS}
-    return load_or_measure("rehearsal", "centralized", inputs, measure, rerun=rerun)["bits_per_byte"]
+def report_speedup(report: Report, rehearsal: Rehearsal, lone_tokens: float) -> None:
+    """Compare with a lone worker that is as fast as the busiest guest, and never waits."""
+    busiest = max(rehearsal.meters.values(), key=lambda meter: meter.num_tokens)
+    duration_s = busiest.seconds["training"] + busiest.seconds["paused"]
+    tokens_per_s = busiest.num_tokens / busiest.seconds["training"]
+    report.record("duration", duration_s / 60, "minutes", note="of training, including the pauses")
+    note = f"over one worker with {tokens_per_s:.0f} tokens/s, the busiest guest's speed on this shared machine"
+    report.record("speedup", lone_tokens / tokens_per_s / duration_s, "times", note=note)
+    num_workers = sum(meter.num_tokens for meter in rehearsal.meters.values()) / busiest.num_tokens
+    report.record("workers", num_workers, "workers", note="the tokens of all guests / those of the busiest")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("version", nargs="?", choices=("short", "full", "clean"), default="short")
+    parser.add_argument("version", nargs="?", choices=VERSIONS, default="short")
     parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
+    parser.add_argument("--no-install", action="store_true", help="let all nodes use this clone, and none use Wine")
     add_rerun_option(parser)
     report = Report(__file__, parser=parser, silent=True)
     arguments = report.arguments
@@ -118,14 +96,28 @@ def main() -> int:
         parser.error(str(error))
     treat_termination_as_interrupt()  # The emulated network and its processes are then removed.
 
-    plan = make_plan(arguments.version, arguments.stories.resolve())
+    preset, num_tokens = VERSIONS[arguments.version]
+    plan = Plan(preset=preset, num_tokens=num_tokens, stories=arguments.stories.resolve())
     output = CACHE / arguments.version
-    play(report, plan, output)
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir(parents=True)
+    with ExitStack() as stack:
+        host = None if arguments.no_install else stack.enter_context(serve_installer(CACHE))
+        data_files = [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"]
+        world = World(stack, CACHE, output, data_files, has_wine=host is not None)
+        rehearsal = Rehearsal(world, plan, host)
+        rehearsal.play()
+
+    report_run(report, rehearsal)
+    swarm_tokens = report_work(report, world, rehearsal)
     loss = evaluate(output / "run", plan.stories / "test.jsonl.gz").bits_per_byte
     report.record("loss", loss, BPB, note=f"test split; `{plan.preset}`")
-    if arguments.version == "short":
-        baselines = measure_centralized(plan, output / "run", arguments.rerun)
-        trials = [f"{other:.4f} with {factor} times" for factor, other in zip(BATCH_FACTORS, baselines, strict=True)]
-        report.record("loss.centralized", min(baselines), BPB, note=f"the best of {' and '.join(trials)} the batch")
-        report.at_most("ratio", loss / min(baselines), "times", target=TARGET_RATIO, note="the swarm's loss / that")
+
+    curve = make_lone_curve(plan, output / "run", arguments.rerun)
+    lone_tokens = curve.find_tokens(loss)
+    for point in curve.points:
+        report.record(f"alone.tokens{point.num_tokens}", point.loss, BPB, note=str(point.setting))
+    note = f"the tokens that one tuned AdamW worker needs for that loss / the swarm's {swarm_tokens}"
+    report.at_least("efficiency", lone_tokens / swarm_tokens, "share", target=MIN_EFFICIENCY, note=note)
+    report_speedup(report, rehearsal, lone_tokens)
     return report.finish(arguments.version)

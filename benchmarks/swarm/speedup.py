@@ -32,16 +32,26 @@ from benchmarks.common.report import RESULTS, Report, run_parts
 from benchmarks.swarm.speedup_parts.plot import plot_speedups
 from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
-from benchmarks.swarm.speedup_parts.runs import Lab, Result, Setup, SwarmRun
+from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER, TRANSFORMER_GUESTS
 from spikemesh.swarm.codec import Rejection
 
 BPB = "bits per byte"
 
 
+def make_lone_curve(
+    lab: Lab, setup: Setup, first_tokens: int, first_setting: Setting, optimizer: Overrides
+) -> LoneCurve:
+    def measure(num_tokens: int, overrides: Overrides) -> float:
+        return lab.measure_alone(setup, num_tokens, {**optimizer, **overrides})["loss"]
+
+    # The transformer's loss rose with a higher rate, even in larger batches.
+    return LoneCurve(measure, setup.load_preset().train, first_tokens, first_setting, raises_lr=setup.shape is None)
+
+
 def make_adamw_curve(lab: Lab, setup: Setup) -> LoneCurve:
     """Return the reference. Its first run is half as long as one worker's part of a swarm."""
-    return LoneCurve(lab, setup, setup.worker_tokens // 2, Setting(batch_size=2))
+    return make_lone_curve(lab, setup, setup.worker_tokens // 2, Setting(batch_size=2), {})
 
 
 def get_largest_swarm(setup: Setup) -> SwarmRun:
@@ -72,7 +82,9 @@ def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve) -> f
 
 def report_curve(report: Report, name: str, setup: Setup, curve: LoneCurve) -> None:
     for point in curve.points:
-        note = ", ".join(f"{key} = {value}" for key, value in point.setting.to_overrides(setup).items())
+        note = ", ".join(
+            f"{key} = {value}" for key, value in point.setting.to_overrides(setup.load_preset().train).items()
+        )
         report.record(f"{name}.tokens{point.num_tokens}", point.loss, BPB, note=note)
 
 
@@ -99,7 +111,7 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
 
     # Only the lengths near the swarm's loss matter, so Muon's tuning begins at a point of AdamW's curve.
     first = adamw.points[-3]
-    muon = LoneCurve(lab, setup, first.num_tokens, first.setting, overrides=MUON)
+    muon = make_lone_curve(lab, setup, first.num_tokens, first.setting, MUON)
     muon_speedup = compute_speedup(result, muon)
     note = f"over the better of the lone workers: {adamw_speedup:.1f} over AdamW, and {muon_speedup:.1f} over Muon"
     report.record(f"{swarm.name}.over_best", min(adamw_speedup, muon_speedup), "times", note=note)
@@ -109,7 +121,9 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
     name = f"cluster{swarm.workers}"
     report.begin(name)
     setting = Setting(swarm.workers * setup.load_preset().train.batch_size, lr_exponent=2)
-    loss = lab.measure_alone(setup, swarm.workers * setup.worker_tokens, setting.to_overrides(setup))["loss"]
+    loss = lab.measure_alone(
+        setup, swarm.workers * setup.worker_tokens, setting.to_overrides(setup.load_preset().train)
+    )["loss"]
     report.record(f"{name}.loss", loss, BPB, note="synchronous data-parallel AdamW")
     speedup = adamw.find_tokens(loss) / setup.worker_tokens
     report.record(f"{name}.speedup", speedup, "times", note="over one tuned AdamW worker")

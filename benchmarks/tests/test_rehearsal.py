@@ -26,8 +26,8 @@ def test_command_of_a_guide_may_have_other_values(line: str) -> None:
         "make demo",
         "rm -r runs/open",
         "spikemesh admin sync runs/open",
-        "spikemesh join TICKET --threads 1",
-        "spikemesh init runs/open --public",
+        "spikemesh join TICKET --device cpu",
+        "spikemesh init runs/open --public --set outer.round_s=8",
     ],
 )
 def test_other_command_or_other_options_are_refused(line: str) -> None:

@@ -1,14 +1,21 @@
-"""Train the rehearsal's model in one process, from the same initial weights and on as many tokens."""
+"""Train the rehearsal's model with one tuned AdamW worker, from the same initial weights and with the same tokenizer."""
 
 from __future__ import annotations
 
+import tempfile
+from functools import partial
 from pathlib import Path
 
+from benchmarks.common.cache import Rerun, describe_training, load_or_measure
 from benchmarks.common.corpora import Stories
 from benchmarks.model.ladder_parts.lab import prepare_process
 from benchmarks.model.support.short_training import train
+from benchmarks.swarm.rehearsal_parts.script import Plan
+from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
+from benchmarks.swarm.speedup_parts.runs import Overrides
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.family import load_module
+from spikemesh.lm.presets import load_preset
 from spikemesh.lm.registry import read_family
 from spikemesh.lm.train import TrainConfig
 from spikemesh.models.evaluation import evaluate
@@ -17,19 +24,34 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_initial_tensors
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 
+FIRST_TOKENS = 1_000_000
 
-def train_centralized(run: Path, stories: Path, num_tokens: int, batch_factor: int) -> float:
-    """Return the test loss in bits per byte, after training with `batch_factor` times a worker's batch."""
+
+def make_lone_curve(plan: Plan, run: Path, rerun: Rerun) -> LoneCurve:
+    """Return the test loss of one worker against its tokens. Its runs are cached."""
+
+    def measure(num_tokens: int, overrides: Overrides) -> float:
+        # With rounds of one step, the budget is not rounded up any further.
+        preset = load_preset(plan.preset, {**overrides, "train.budget_tokens": num_tokens, "train.inner_steps": 1})
+        config = preset.train
+        name = f"{plan.preset}.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}"
+        inputs = {"model": preset.model.to_dict(), "train": describe_training(config)}
+        train_once = partial(_train_alone, run, plan.stories, config)
+        return load_or_measure("rehearsal", name, inputs, train_once, rerun=rerun)["loss"]
+
+    swarm_config = load_preset(plan.preset).train
+    return LoneCurve(measure, swarm_config, FIRST_TOKENS, Setting(swarm_config.batch_size))
+
+
+def _train_alone(run: Path, stories: Path, config: TrainConfig) -> dict[str, float]:
     prepare_process()
     genesis = RunFolder(run).read_genesis()
-    config = TrainConfig.from_run(genesis.train)
-    # With rounds of one step, the budget is not rounded up any further.
-    config = config.replace(batch_size=batch_factor * config.batch_size, budget_tokens=num_tokens, inner_steps=1)
     tensors = read_initial_tensors(run, genesis, [INITIAL_WEIGHTS_KEY])
     model = load_module(read_family(genesis), tensors[INITIAL_WEIGHTS_KEY])
     assert isinstance(model, SpikingLM)
     text = ConcatenatedText(Stories(stories).read("train"))
     train(model, text, config, seed=0)
-    path = run.with_name(f"centralized{batch_factor}.safetensors")
-    model.save_pretrained(path)
-    return evaluate(path, stories / "test.jsonl.gz").bits_per_byte
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "model.safetensors")
+        model.save_pretrained(path)
+        return {"loss": evaluate(path, stories / "test.jsonl.gz").bits_per_byte}

@@ -12,10 +12,9 @@ GUIDES = ("docs/how-to/organize.md", "docs/how-to/volunteer.md")
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"(spikemesh (?:admin )?[a-z]+)(?: |$)")
 
-ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses", "--set", "--wheels"})
-"""The first answers a question that a terminal would ask. The second is needed because the network is emulated, the
-third because all nodes share one small machine, which the default rounds do not suit, and the fourth because the
-organizer has not installed from a release."""
+ALWAYS_ALLOWED = frozenset({"--yes", "--allow-private-addresses", "--wheels"})
+"""The first answers a question that a terminal would ask. The second is needed because the network is emulated, and
+the third because the organizer has not installed from a release."""
 
 
 class Shape(NamedTuple):
@@ -45,6 +44,9 @@ def read_shapes() -> frozenset[Shape]:
 
 
 def require_in_guide(line: str) -> None:
-    """Raise `ValueError` unless a guide has this command, with exactly these options."""
-    if find_shape(line) not in read_shapes():
+    """Raise `ValueError` unless a guide has this command with all these options, and it overrides no default."""
+    shape = find_shape(line)
+    if shape is None or "--set" in shape.options:
+        raise ValueError(f"the rehearsal has left the guide or its default settings with: {line}")
+    if not any(shown.command == shape.command and shown.options >= shape.options for shown in read_shapes()):
         raise ValueError(f"the rehearsal has left the guide with: {line}")

@@ -27,6 +27,8 @@ SHARED_VARIABLES = {"SPIKEMESH_PUBLIC_RELAYS": "none", "SPIKEMESH_POWER": "mains
 class Machine:
     """A Linux computer. Whatever is typed into it goes to `log_path`, with its output.
 
+    It uses the spikemesh of this clone until it has installed its own.
+
     `home` is kept between rehearsals, because installing again is then fast. Its nodes and keys are deleted.
     """
 
@@ -38,6 +40,7 @@ class Machine:
         self.home = home
         self.log_path = log_folder / f"{host.name}.log"
         self.variables: dict[str, str] = {}
+        self._has_installed = False
         self._node: subprocess.Popen[bytes] | None = None
         for name in (self.nodes_folder, ".config"):
             shutil.rmtree(home / name, ignore_errors=True)
@@ -53,6 +56,7 @@ class Machine:
 
     def install(self, command: str, mirror_variables: Mapping[str, str]) -> None:
         """Type the install command. It runs outside the emulated network, because it downloads from loopback."""
+        self._has_installed = True
         self._wait_for_success(self._spawn(command, [], mirror_variables), INSTALL_TIMEOUT_S)
 
     def run(self, line: str) -> str:
@@ -96,9 +100,12 @@ class Machine:
         return ["bash", "-c", line]
 
     def _build_variables(self) -> dict[str, str]:
-        variables = {"HOME": str(self.home), "PATH": f"{self.home}/.local/bin:/usr/bin:/bin:/usr/sbin:/sbin"}
-        # Installing again deletes the compiled modules, unless they are elsewhere.
-        return variables | {"LANG": "C.UTF-8", "PYTHONPYCACHEPREFIX": str(self.home / "compiled")}
+        programs = self.home / ".local/bin" if self._has_installed else Path(sys.executable).parent
+        variables = {"HOME": str(self.home), "PATH": f"{programs}:/usr/bin:/bin:/usr/sbin:/sbin", "LANG": "C.UTF-8"}
+        if self._has_installed:
+            # Installing again deletes the compiled modules, unless they are elsewhere.
+            variables["PYTHONPYCACHEPREFIX"] = str(self.home / "compiled")
+        return variables
 
     def _spawn(
         self, line: str, prefix: Sequence[str], variables: Mapping[str, str], stdout: int | None = None
@@ -124,17 +131,7 @@ class Machine:
         return output.decode(errors="replace")
 
 
-class PreinstalledMachine(Machine):
-    """A computer that uses the spikemesh of this clone."""
-
-    def _build_variables(self) -> dict[str, str]:
-        variables = super()._build_variables()
-        del variables["PYTHONPYCACHEPREFIX"]
-        variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
-        return variables
-
-
-class Server(PreinstalledMachine):
+class Organizer(Machine):
     """The organizer's computer."""
 
     nodes_folder = "runs"
@@ -151,7 +148,9 @@ class Attacker(Machine):
         return self.log_path.with_suffix(".attacks")
 
     def _replace_program(self, line: str) -> str:
-        python = self.home / ".local/share/spikemesh/program/environment/bin/python"
+        python = Path(sys.executable)
+        if self._has_installed:
+            python = self.home / ".local/share/spikemesh/program/environment/bin/python"
         program = [python, "-P", Path(__file__).with_name("attacker.py"), self._trigger_path]
         return shlex.join(map(str, program)) + line.removeprefix("spikemesh")
 

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.swarm.rehearsal_parts.data_server import DataServer
-from benchmarks.swarm.rehearsal_parts.machines import Attacker, Machine, Server, WindowsMachine
+from benchmarks.swarm.rehearsal_parts.machines import Attacker, Machine, Organizer, WindowsMachine
 from spikemesh.run.monitor.statistics import NodeStatistics
 from testbed.installer.windows_user import install_programs
 from testbed.network.lab import Lab, both_ways
-from testbed.network.servers import RelayProcess
+from testbed.network.servers import RelayProcess, serve_on_loopback
 
 POLL_S = 0.25
 STALL_S = 900.0
@@ -29,16 +29,24 @@ AWAKE_POLLS = 2
 
 
 class World:
-    """A network with a relay and a data server. A subclass adds the machines, and then calls `split`.
+    """A network with a relay, a data server, two sealers and seven guests. All nodes but Alice's are behind NATs.
 
-    Everything that it starts ends with `stack`, and all results are in `output`.
+        organizer   The first sealer, which also writes the page.
+        alice       The second sealer, which comes later.
+        windows     A guest under Wine, if `has_wine`.
+        steady      A guest that trains from start to end.
+        slow        A guest that is frozen for two thirds of the time.
+        attacker    A guest that becomes established, and then reverses its updates.
+        commuter    A guest that stops, and comes back.
+        quitter     A guest that is killed, and never comes back.
+        latecomer   A guest that joins while the data server is down.
+
+    Everything that it starts ends with `stack`. The home folders are in `cache`, and all results are in `output`.
     """
 
-    server: Machine
-    sealers: list[Machine]
-    guests: list[Machine]
-
-    def __init__(self, stack: ExitStack, output: Path, data_files: Sequence[Path]) -> None:
+    def __init__(
+        self, stack: ExitStack, cache: Path, output: Path, data_files: Sequence[Path], *, has_wine: bool
+    ) -> None:
         self.output = output
         self._start_s = time.monotonic()
         self.lab = stack.enter_context(Lab())
@@ -50,6 +58,32 @@ class World:
         stack.callback(self.data_server.stop)
         self.chores: list[Iterator[None]] = []
 
+        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
+            return self.lab.host(name, nat=nat), cache / "homes" / name, output
+
+        self.organizer = Organizer(*place("organizer"))
+        self.alice = Machine(*place("alice", nat=False))
+        if has_wine:
+            self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
+        else:
+            self.windows = Machine(*place("linux"))
+        self.steady = Machine(*place("steady"))
+        self.slow = Machine(*place("slow"))
+        self.attacker = Attacker(*place("attacker"))
+        self.commuter = Machine(*place("commuter"))
+        self.quitter = Machine(*place("quitter"))
+        self.latecomer = Machine(*place("latecomer"))
+        self.sealers = [self.organizer, self.alice]
+        self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
+
+        for machine in (*self.sealers, *self.guests):
+            machine.variables["SPIKEMESH_PUBLIC_RELAYS"] = self.relay.url
+        # A page needs HTTPS unless it is on loopback, so each guest has its own server of the uploaded site.
+        self.uploaded_site = output / "site"
+        for guest in self.guests:
+            self.site_url = serve_on_loopback(stack, guest.host, self.uploaded_site)
+        self.split()
+
     @property
     def running(self) -> list[Machine]:
         return [machine for machine in (*self.sealers, *self.guests) if machine.is_running]
@@ -57,7 +91,7 @@ class World:
     @property
     def num_tokens(self) -> int:
         """The run's progress, as the organizer sees it."""
-        stats = self.server.read_statistics()
+        stats = self.organizer.read_statistics()
         return 0 if stats is None else stats.num_tokens
 
     def log(self, text: str) -> None:
@@ -110,40 +144,6 @@ class World:
             yield from [None] * FROZEN_POLLS
             machine.signal_node(signal.SIGCONT)
             yield from [None] * AWAKE_POLLS
-
-
-class Crowd(World):
-    """Two sealers and seven guests, whose home folders are in `cache`.
-
-    server      The organizer's node, which is a sealer and writes the page. It has a public address.
-    alice       The second sealer. It also has a public address.
-    windows     A guest under Wine. Like all guests, it is behind its own NAT.
-    steady      A guest that trains from start to end.
-    slow        A guest that is frozen for two thirds of the time.
-    attacker    A guest that becomes established, and then reverses its updates.
-    commuter    A guest that stops, and comes back.
-    quitter     A guest that is killed, and never comes back.
-    latecomer   A guest that joins while the data server is down.
-    """
-
-    def __init__(self, stack: ExitStack, cache: Path, output: Path, data_files: Sequence[Path]) -> None:
-        super().__init__(stack, output, data_files)
-
-        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
-            return self.lab.host(name, nat=nat), cache / "homes" / name, output
-
-        self.server = Server(*place("server", nat=False))
-        self.alice = Machine(*place("alice", nat=False))
-        self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
-        self.steady = Machine(*place("steady"))
-        self.slow = Machine(*place("slow"))
-        self.attacker = Attacker(*place("attacker"))
-        self.commuter = Machine(*place("commuter"))
-        self.quitter = Machine(*place("quitter"))
-        self.latecomer = Machine(*place("latecomer"))
-        self.sealers = [self.server, self.alice]
-        self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
-        self.split()
 
 
 def read_page(path: Path) -> dict[str, Any]:

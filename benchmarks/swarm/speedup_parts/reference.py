@@ -7,10 +7,11 @@ therefore a run of its own, with its own decay, batch size and learning rate.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Setup
+from benchmarks.swarm.speedup_parts.runs import Overrides
+from spikemesh.lm.train import TrainConfig
 
 LR_FACTOR = 1.5
 
@@ -22,13 +23,13 @@ MAX_TUNED_TOKENS = 8_000_000
 
 
 class Setting(NamedTuple):
-    """The batch size, and the learning rate as the setup's own times `LR_FACTOR ** lr_exponent`."""
+    """The batch size, and the learning rate as the swarm's own times `LR_FACTOR ** lr_exponent`."""
 
     batch_size: int
     lr_exponent: int = 0
 
-    def to_overrides(self, setup: Setup) -> Overrides:
-        learning_rate = setup.load_preset().train.learning_rate * LR_FACTOR**self.lr_exponent
+    def to_overrides(self, config: TrainConfig) -> Overrides:
+        learning_rate = config.learning_rate * LR_FACTOR**self.lr_exponent
         return {"train.batch_size": self.batch_size, "train.learning_rate": round(learning_rate, 5)}
 
     def iter_neighbors(self) -> Iterator[Setting]:
@@ -49,9 +50,11 @@ class LoneCurve:
     """The loss of one worker against its tokens. It doubles its length until it has reached the loss in question.
 
     Args:
+        measure: Returns the loss of a run with that many tokens and these differences from `config`.
+        config: The swarm's options.
         first_tokens: The length of the shortest run.
         first_setting: Where the tuning of that run begins.
-        overrides: The differences from the setup's options, such as the optimizer.
+        raises_lr: Whether a long run that tries a larger batch also gets the next higher rate.
 
     Attributes:
         points: The lengths that were measured so far.
@@ -59,36 +62,37 @@ class LoneCurve:
 
     def __init__(
         self,
-        lab: Lab,
-        setup: Setup,
+        measure: Callable[[int, Overrides], float],
+        config: TrainConfig,
         first_tokens: int,
         first_setting: Setting,
         *,
-        overrides: Overrides | None = None,
+        raises_lr: bool = True,
     ) -> None:
-        self._lab = lab
-        self._setup = setup
+        self._measure_run = measure
+        self._config = config
         self._first_tokens = first_tokens
         self._first_setting = first_setting
-        self._overrides = overrides or {}
+        self._raises_lr = raises_lr
         self.points: list[Point] = []
 
     def find_tokens(self, loss: float) -> float:
         """Return the tokens at which the curve reaches `loss`, interpolated in their logarithm."""
         while len(self.points) < 2 or self.points[-1].loss > loss:
             self._add_point()
+            if len(self.points) > 1 and self.points[-1].loss >= self.points[-2].loss:
+                raise ValueError(f"the lone worker's loss has stopped falling: {self.points}")
         return interpolate_tokens(self.points, loss)
 
     def _add_point(self) -> None:
         num_tokens = self._first_tokens * 2 ** len(self.points)
         setting = self.points[-1].setting if self.points else self._first_setting
         if num_tokens <= MAX_SEARCHED_TOKENS:
-            # Noise can end a search early, and tuning must never do worse than the setup's own options.
-            candidates = self._search(num_tokens, setting), Setting(self._setup.load_preset().train.batch_size)
+            # Noise can end a search early, and tuning must never do worse than the swarm's own options.
+            candidates = self._search(num_tokens, setting), Setting(self._config.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
         elif num_tokens <= MAX_TUNED_TOKENS:
-            # The transformer's loss rose with a higher rate, even in larger batches.
-            lr_step = 1 if self._setup.shape is None else 0
+            lr_step = 1 if self._raises_lr else 0
             larger = Setting(2 * setting.batch_size, setting.lr_exponent + lr_step)
             setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
         self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
@@ -101,8 +105,7 @@ class LoneCurve:
         return setting
 
     def _measure(self, num_tokens: int, setting: Setting) -> float:
-        options = {**self._overrides, **setting.to_overrides(self._setup)}
-        return self._lab.measure_alone(self._setup, num_tokens, options)["loss"]
+        return self._measure_run(num_tokens, setting.to_overrides(self._config))
 
 
 def interpolate_tokens(points: list[Point], loss: float) -> float:
